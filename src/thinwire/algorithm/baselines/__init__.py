@@ -1,6 +1,6 @@
 """Exchanges from papers, as baselines to compare with. No default uses them.
 
-Their public names are those of `thinwire`, and `presets.py` has a preset for each paper's method.
+Their public names are exported by `thinwire`, and `presets.py` has a preset for each method.
 """
 
 from thinwire.algorithm.baselines.gossip import DPSGD, Choco, DeepSqueeze, EdgeGossip

@@ -60,11 +60,11 @@ Trigger = float | tuple[tuple[int, float], ...]
 
 @dataclass(frozen=True, repr=False)
 class DPSGD(Mixing):
-    """Each worker sends its model to its neighbours, and takes the weighted mean of theirs.
+    """Each worker sends its model to its neighbours, and takes the weighted mean of their models.
 
     Mixing before the local steps: x_i <- sum_j W_ij x_j - delta_i; after: sum_j W_ij (x_j -
-    delta_j). With a quantizer it is the models themselves that are quantized: no replica, no
-    difference, and an error floor.
+    delta_j). A quantizer is applied to the models themselves, not to differences from replicas, so
+    the error has a floor.
 
     Cost: 1 step; sends and receives degree |C|. Memory: none.
 
@@ -98,11 +98,11 @@ class DPSGD(Mixing):
 
 @dataclass(frozen=True, repr=False)
 class DeepSqueeze(Stepping):
-    """Each worker sends its compressed model to its neighbours, and steps towards theirs.
+    """Each worker sends its compressed model to its neighbours, and steps towards their models.
 
-    v = x - delta + m; send C(v); m' = v - sent; x <- x - delta + gamma (mix(sent) - sent). No
-    replicas: what is compressed is the model, so the consensus error has a floor; only near 8
-    bits does it match `Choco`.
+    v = x - delta + m; send C(v); m' = v - sent; x <- x - delta + gamma (mix(sent) - sent). There
+    are no replicas: the model itself is compressed, so the consensus error has a floor. It matches
+    `Choco` only near 8 bits.
 
     Cost: 1 step; sends and receives degree |C|. Memory: m, one d-vector.
 
@@ -138,7 +138,7 @@ class DeepSqueeze(Stepping):
 
 @dataclass(frozen=True, repr=False)
 class Choco(Stepping):
-    """Each worker sends what its neighbours' replica of it lacks, and steps towards their models.
+    """Each worker sends its model's difference from its replica, and steps towards its neighbours.
 
     u = delta + r; send C(u); p' = p - sent + mix(sent); direction = delta + gamma p';
     r' = u - sent + gamma p', where p = x^_i - sum_j W_ij x^_j and r = x^_i - x_i of the textbook.
@@ -182,18 +182,18 @@ class Choco(Stepping):
             return self.trigger
         return [threshold for first, threshold in self.trigger if first <= round][-1]
 
-    def _schedule(self, given: tuple[tuple[int, float], ...]) -> tuple[tuple[int, float], ...]:
+    def _schedule(self, schedule: tuple[tuple[int, float], ...]) -> tuple[tuple[int, float], ...]:
         try:
-            pairs = tuple((first, threshold) for first, threshold in given)
-            firsts = [first for first, _ in pairs]
-            sound = firsts[0] == 0 and sorted(set(firsts)) == firsts
-            sound = sound and all(type(first) is int for first in firsts)
+            pairs = tuple((first, threshold) for first, threshold in schedule)
+            first_rounds = [first for first, _ in pairs]
+            is_valid = first_rounds[0] == 0 and sorted(set(first_rounds)) == first_rounds
+            is_valid = is_valid and all(type(first) is int for first in first_rounds)
         except (TypeError, ValueError, IndexError):
-            sound = False
-        if not sound:
+            is_valid = False
+        if not is_valid:
             raise ConfigError(
-                f"Choco: trigger is {given!r}; give a number, or a schedule from round 0 upwards "
-                "such as ((0, 1e-2), (500, 1e-4))"
+                f"Choco: trigger is {schedule!r}; give a number, or a schedule from round 0 "
+                "upwards such as ((0, 1e-2), (500, 1e-4))"
             )
         for _, threshold in pairs:
             in_range(self, "trigger", threshold, 0.0, 1e30)
@@ -232,9 +232,9 @@ class Choco(Stepping):
             replica = repair.replica
             row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
             mixed = sums.others + replica * row[ctx.rank] - sums.mixed
-            short = replica - sums.sent - mixed - p
-            # Since the loss p has lacked `short`, so each step was too small by it: add them now.
-            p, stepped = p + short, p + short * (1 + repair.rounds)
+            shortfall = replica - sums.sent - mixed - p
+            # Since the message was lost, each step has lacked `shortfall`, so add them all now.
+            p, stepped = p + shortfall, p + shortfall * (1 + repair.rounds)
         pull = step.get("gamma", host.float_(0.0)) * stepped
         return delta + pull, {"p": p, "r": u - sums.sent + pull, **after, **step}
 
@@ -245,7 +245,7 @@ class EdgeRound:
 
     Args:
         pull: (d,) float32, sum_j W_ij (x^_ji - x^_ij).
-        replicas: the new ones, by name.
+        replicas: the updated replicas, by name.
         first: the difference for the first neighbour, before and after compression.
     """
 
@@ -256,15 +256,15 @@ class EdgeRound:
 
 @dataclass(frozen=True, repr=False)
 class EdgeGossip(Stepping):
-    """Each pair of workers that ever met keeps two replicas, and sends their changes to each other.
+    """Each pair of neighbours keeps a replica of both models, and sends the replicas' changes.
 
     For each neighbour j of the round: u_j = x^_ij - (x - delta); send C(u_j) to j alone;
     x^_ij <- x^_ij - sent_j; direction = delta - gamma sum_j W_ij (x^_ji - x^_ij), where x^_ij is
-    what j holds of this worker and x^_ji what this worker holds of j. The mean of the anchors moves
-    by exactly -mean(delta).
+    j's replica of this worker, and x^_ji is this worker's replica of j. The mean of the anchors
+    moves by exactly -mean(delta).
 
-    Cost: 1 step; sends and receives degree |C|, each message its own. Memory: the common start,
-    and two d-vectors for every worker ever met.
+    Cost: 1 step; sends and receives degree |C|, with a different message for each neighbour.
+    Memory: the common initial model, and two d-vectors for every worker that was ever a neighbour.
 
     Args:
         topology: which workers are neighbours, and the weights W: symmetric in every round; it may
@@ -272,7 +272,7 @@ class EdgeGossip(Stepping):
         gamma: the consensus step; None measures it at the first round, as `Choco` does.
 
     Source: CHOCO-SGD (arXiv 1902.00340) on each edge by itself.
-    Differs: replicas per edge, which a graph that changes needs.
+    Differs: there are replicas for each edge, which a changing graph requires.
     """
 
     state_fields: ClassVar[dict[str, StateField]] = {
@@ -298,10 +298,10 @@ class EdgeGossip(Stepping):
     def alike(self, anchor: Tensor, state: ExchangeState, ctx: RoundContext) -> ExchangeState:
         pairs = super().alike(anchor, state, ctx)
         for name, replica in state.items():
-            whose, _, j = name.partition("/")
-            if whose in ("mine", "theirs"):
-                of, at = (ctx.rank, j) if whose == "mine" else (j, ctx.rank)
-                pairs[f"replica of rank {of} at rank {at}"] = replica
+            prefix, _, j = name.partition("/")
+            if prefix in ("mine", "theirs"):
+                source, holder = (ctx.rank, j) if prefix == "mine" else (j, ctx.rank)
+                pairs[f"replica of rank {source} at rank {holder}"] = replica
         return pairs
 
     def traffic(self, at: TrafficContext) -> Traffic:
@@ -316,37 +316,37 @@ class EdgeGossip(Stepping):
         delta = delta[:]
         state = {"start": anchor, **state}
         step = known_step(self.gamma, state)
-        coroutine = self._meet(anchor - delta, state, ctx)
-        met = yield from abort_on_error(coroutine, ctx, self.topology, measuring=step is None)
+        coroutine = self._exchange_on_edges(anchor - delta, state, ctx)
+        result = yield from abort_on_error(coroutine, ctx, self.topology, measuring=step is None)
         if step is None:
-            step = yield from agreed_step(*met.first, ctx)
+            step = yield from agreed_step(*result.first, ctx)
         gamma = step.get("gamma", host.float_(0.0))
-        return delta - gamma * met.pull, {**state, **met.replicas, **step}
+        return delta - gamma * result.pull, {**state, **result.replicas, **step}
 
-    def _meet(self, x: Tensor, state: ExchangeState, ctx: RoundContext) -> CommCoroutine[EdgeRound]:
+    def _exchange_on_edges(self, x: Tensor, state: ExchangeState, ctx: RoundContext) -> CommCoroutine[EdgeRound]:
         C, max_bytes = ctx.compressor, max_message_bytes(ctx)
         row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
-        others = [j for j in row if j != ctx.rank]
-        senders = leftwards(others, ctx.rank, ctx.N)
+        neighbours = [j for j in row if j != ctx.rank]
+        senders = leftwards(neighbours, ctx.rank, ctx.N)
         recvs = tuple(Recv(j, max_bytes) for j in senders)
-        met = EdgeRound(torch.zeros_like(x), {}, (x[:0], x[:0]))
+        result = EdgeRound(torch.zeros_like(x), {}, (x[:0], x[:0]))
         broken = kernels.active(ctx.device).first_nonfinite(x, ctx.spans.starts)
         if broken >= 0:
             error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)
             frame = ctx.seal(Kind.REFUSAL, encode_abort(error))
-            yield from sendrecv(tuple(Send(to, frame, max_bytes) for to in others), recvs)
+            yield from sendrecv(tuple(Send(receiver, frame, max_bytes) for receiver in neighbours), recvs)
             raise error
         sends = {}
-        for j in others:
-            mine = state.get(f"mine/{j}", state["start"])
-            payload = C.compress(mine - x, ctx.key.of_part(j), ctx.spans)
+        for j in neighbours:
+            my_replica = state.get(f"mine/{j}", state["start"])
+            payload = C.compress(my_replica - x, ctx.key.of_part(j), ctx.spans)
             sent = C.decompress(payload)
-            met = met if len(met.first[0]) else replace(met, first=(mine - x, sent))
-            met.replicas[f"mine/{j}"] = mine - sent
+            result = result if len(result.first[0]) else replace(result, first=(my_replica - x, sent))
+            result.replicas[f"mine/{j}"] = my_replica - sent
             sends[j] = Send(j, ctx.seal(Kind.UPDATE, *in_pieces(payload, C, ctx.rate)), max_bytes)
-        to_all = tuple(sends[j] for j in rightwards(others, ctx.rank, ctx.N))
-        received = dict(zip(senders, (yield from sendrecv(to_all, recvs)), strict=True))
-        for j in others:
+        ordered_sends = tuple(sends[j] for j in rightwards(neighbours, ctx.rank, ctx.N))
+        received = dict(zip(senders, (yield from sendrecv(ordered_sends, recvs)), strict=True))
+        for j in neighbours:
             kind, body = unseal(received[j], ctx.address(j), Kind.UPDATE, Kind.REFUSAL)
             reader = ctx.reader(body, j)
             if kind is Kind.REFUSAL:
@@ -354,7 +354,7 @@ class EdgeGossip(Stepping):
             key = ctx.key_of(j).of_part(ctx.rank)
             sent = C.decompress(unpack(reader, C, ctx.spans, key, ctx.device))
             reader.end()
-            theirs = state.get(f"theirs/{j}", state["start"]) - sent
-            met.replicas[f"theirs/{j}"] = theirs
-            met.pull.add_(theirs - met.replicas[f"mine/{j}"], alpha=row[j])
-        return met
+            their_replica = state.get(f"theirs/{j}", state["start"]) - sent
+            result.replicas[f"theirs/{j}"] = their_replica
+            result.pull.add_(their_replica - result.replicas[f"mine/{j}"], alpha=row[j])
+        return result

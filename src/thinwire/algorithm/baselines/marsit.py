@@ -1,4 +1,4 @@
-"""Marsit is a one-bit ring: a rank forwards the bit that it received, or its own."""
+"""Marsit, a one-bit ring: each rank forwards either the bit that it received or its own bit."""
 
 from __future__ import annotations
 
@@ -25,30 +25,30 @@ from thinwire.errors import ConfigError
 from thinwire.transport.ranks.base import CommCoroutine, Send
 
 COIN = 3
-"""Number of the random draw that decides which of the two bits is forwarded."""
+"""The identifier of the random stream that decides which of the two bits is forwarded."""
 PIECE = 1 << 23
-"""Entries of a piece of a segment, at most."""
+"""The maximum number of elements in a piece of a segment."""
 
 
 @dataclass(frozen=True, repr=False)
 class Marsit(Exchange):
-    """Sends one bit an entry at every hop: an unbiased sample of the mean sign.
+    """Sends one bit per element at every hop: an unbiased sample of the mean sign.
 
-    u = delta + c. At hop m the bit v that comes in meets the own bit b of u:
+    u = delta + c. At hop m, the incoming bit v is merged with this worker's bit b of u:
     v <- (v and b) or ((v xor b) and r), r true with probability 1/m where b is 1, (m - 1)/m where
-    it is 0: b takes v's place with probability 1/m. The last v of each segment travels on
+    it is 0. So b replaces v with probability 1/m. The last v of each segment is forwarded
     unchanged; direction = scale (2v - 1), scale = the mean over workers of ||u||_1 / d;
-    c = u - direction. Every K rounds the exact mean is taken instead and c starts anew: without
-    that, c grows without bound where workers' data differ.
+    c = u - direction. Every K rounds, the exact mean is taken instead and c is reset. Without
+    that, c grows without bound on non-IID data.
 
-    Cost: 2 (N - 1) steps of one bit an entry of a segment, and 2 steps of 34 bytes for the scale;
-    a full round, one two-phase ring of float32. Memory: c, one d-vector.
+    Cost: 2 (N - 1) steps of one bit per element of a segment, and 2 steps of 34 bytes for the
+    scale. A full-precision round is one two-phase ring of float32. Memory: c, one d-vector.
 
     Args:
-        K: every K-th round is in full precision, the first among them.
+        K: every K-th round is in full precision, starting with the first round.
 
     Source: Marsit (arXiv 2204.06787): its one-bit merge and its full-precision rounds.
-    Differs: the scale is agreed in each round; the paper fixes a step size.
+    Differs: the workers agree on the scale in each round; the paper fixes a step size.
     """
 
     K: int = 50
@@ -92,8 +92,8 @@ class Marsit(Exchange):
             return direction, {"residual": ctx.zeros()}
         coder = PieceCoder(ctx, Pending(u))
         coder.look()
-        own = float(u.double().abs().sum()) / max(1, ctx.spans.d)
-        scale = yield from agreed_mean(own, ctx)
+        local_scale = float(u.double().abs().sum()) / max(1, ctx.spans.d)
+        scale = yield from agreed_mean(local_scale, ctx)
         bits = yield from self._sample(u, ctx, coder)
         coder.end()
         direction = (bits * 2 - 1).float() * scale
@@ -106,9 +106,9 @@ class Marsit(Exchange):
         pieces, recvs = ring_schedule(ctx, PIECE)
         for hop in range(N):
             for piece in pieces[(r - hop) % N]:
-                own = u[piece.low : piece.high]
-                packed, _ = table.signs(own, host.ints([0, len(own)]))
-                b = table.unpack(packed, len(own), 1)
+                values = u[piece.low : piece.high]
+                packed, _ = table.signs(values, host.ints([0, len(values)]))
+                b = table.unpack(packed, len(values), 1)
                 if hop:
                     (frame,) = yield from recvs.sendrecv(1)
                     v = coder.decode_bits(frame, piece, left)

@@ -44,7 +44,7 @@ def all_gather(
     yield from sendrecv(sends, upcoming=recvs)
     overlap({rank: frame})
     received = yield from sendrecv(recvs=recvs)
-    return [received[(rank - other) % N] for other in range(N)]
+    return [received[(rank - source) % N] for source in range(N)]
 
 
 def ring_all_gather(
@@ -54,8 +54,8 @@ def ring_all_gather(
     frames, right = {rank: frame}, (rank + 1) % N
     recvs = [Recv((rank - 1) % N, max_bytes, right if hop < N - 1 else None) for hop in range(1, N)]
     for hop in range(1, N):
-        post = Send(right, frames[(rank - hop + 1) % N], max_bytes, forwarded=hop > 1)
-        yield from sendrecv((post,), upcoming=tuple(recvs[hop - 1 :]))
+        send = Send(right, frames[(rank - hop + 1) % N], max_bytes, forwarded=hop > 1)
+        yield from sendrecv((send,), upcoming=tuple(recvs[hop - 1 :]))
         overlap(frames)
         (frames[(rank - hop) % N],) = yield from sendrecv((), (recvs[hop - 1],), tuple(recvs[hop:]))
-    return [frames[other] for other in range(N)]
+    return [frames[source] for source in range(N)]

@@ -68,8 +68,8 @@ class AllReduce(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         delta = delta[:]
-        own = first_nonfinite(None, delta, ctx.spans.starts)
-        mean = Exactly((yield from self.mean(delta, ctx, lambda: own)))
+        nonfinite_tensor = first_nonfinite(None, delta, ctx.spans.starts)
+        mean = Exactly((yield from self.mean(delta, ctx, lambda: nonfinite_tensor)))
         return replace(Outcome.of(Result(0, ctx.spans.d, start=mean), ctx), state=state)
 
     def mean_of_params(
@@ -112,11 +112,11 @@ class AllReduce(Exchange):
             body = (broken if broken >= 0 else FINE).to_bytes(NONFINITE_BODY, "little")
             alarm, max_bytes = ctx.seal(Kind.ALARM, body), HEADER + NONFINITE_BODY
             frames = yield from all_gather(alarm, ctx.rank, ctx.N, max_bytes)
-            found = self._found(frames, ctx) or [(ALL_RANKS, tensor_name(ctx, overflow))]
+            found = self._read_alarms(frames, ctx) or [(ALL_RANKS, tensor_name(ctx, overflow))]
             raise NonFiniteError(found, ctx.round)
         return total
 
-    def _found(self, frames: list[Bytes], ctx: RoundContext) -> list[tuple[int, str]]:
+    def _read_alarms(self, frames: list[Bytes], ctx: RoundContext) -> list[tuple[int, str]]:
         found = []
         for rank, frame in enumerate(frames):
             _, body = unseal(frame, ctx.address(rank), Kind.ALARM)

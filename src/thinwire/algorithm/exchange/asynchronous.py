@@ -108,7 +108,7 @@ class Asynchronous(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         u = self.feedback.unsent(delta, state)
-        frame, own = Codec(ctx, 1).message(u)
+        frame, sent_update = Codec(ctx, 1).message(u)
         yield from sendrecv((Send(self.root, frame, max_update_bytes(ctx)),))
         if ctx.rank == self.root:
             state = yield from self.serve_step(anchor, state, ctx)
@@ -120,30 +120,30 @@ class Asynchronous(Exchange):
             raise decode_abort(reader, ctx.round)
         model = read_values(reader, Head.read(reader).form, anchor)
         reader.end()
-        return Outcome(u, [Result(0, ctx.spans.d, sent=own, start=model)], ctx, state)
+        return Outcome(u, [Result(0, ctx.spans.d, sent=sent_update, start=model)], ctx, state)
 
     def serve_step(
         self, anchor: Tensor, state: ExchangeState, ctx: RoundContext
     ) -> CommCoroutine[ExchangeState]:
         if ctx.rank != self.root:
             return state
-        desk = Desk.of(state, anchor, ctx, self.outer).tick(ctx.called)
-        at = {rank: desk.place(rank, ctx) for rank in desk.speakers}
-        recvs = tuple(Recv(rank, max_update_bytes(place)) for rank, place in at.items())
+        master = Desk.of(state, anchor, ctx, self.outer).tick(ctx.called)
+        contexts = {rank: master.place(rank, ctx) for rank in master.speakers}
+        recvs = tuple(Recv(rank, max_update_bytes(rank_ctx)) for rank, rank_ctx in contexts.items())
         frames = yield from sendrecv(recvs=recvs)
-        received = dict(zip(at, frames, strict=True))
+        received = dict(zip(contexts, frames, strict=True))
         try:
-            answered = desk.apply(received, at, self.outer, ctx)
-            replies = answered.replies(at, self.root)
+            updated = master.apply(received, contexts, self.outer, ctx)
+            replies = updated.replies(contexts, self.root)
         except (NonFiniteError, FrameError) as error:
             reason = encode_abort(error)
-            replies = {r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in at.items()}
+            replies = {r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in contexts.items()}
             yield from sendrecv(posts(replies, ctx))
-            if ctx.rank in at:
+            if ctx.rank in contexts:
                 return state  # The worker on this rank raises the error from its reply.
             raise decode_abort(ctx.reader(reason, self.root), ctx.round) from None
         yield from sendrecv(posts(replies, ctx))
-        return {**state, **answered.after(ctx).memory()}
+        return {**state, **updated.after(ctx).memory()}
 
 
 def max_reply_bytes(ctx: RoundContext) -> int:
@@ -192,13 +192,13 @@ class Desk:
     def of(state: ExchangeState, anchor: Tensor, ctx: RoundContext, outer: Outer) -> Desk:
         """Reads the master's state from `state`, or initializes it from the initial anchor."""
         if "master/x" not in state:
-            first = [H_at(ctx.H, 0, replace(ctx.key, rank=r, round=0)) for r in range(ctx.N)]
-            never = host.ints([0] * ctx.N)
+            first_ticks = [H_at(ctx.H, 0, replace(ctx.key, rank=r, round=0)) for r in range(ctx.N)]
+            zero_per_rank = host.ints([0] * ctx.N)
             zeros = torch.zeros(len(anchor), dtype=torch.int64, device=host.CPU)
-            none = host.ints([0])
+            zero = host.ints([0])
             # Copy, since this rank's own rounds overwrite its anchor.
             x = anchor.clone()
-            return Desk(x, none, zeros, none, host.ints(first), never, never, outer.init(x))
+            return Desk(x, zero, zeros, zero, host.ints(first_ticks), zero_per_rank, zero_per_rank, outer.init(x))
         outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
         x, version, touched, clock, due, rounds, versions = (
             state[f"master/{name}"] for name in KEPT
@@ -208,8 +208,8 @@ class Desk:
     def memory(self) -> ExchangeState:
         """Returns the master's state as named tensors, in the form that `of` reads."""
         outer = {f"{OUTER}{k}": v for k, v in self.outer.items()}
-        kept = self.x, self.version, self.touched, self.clock, self.due, self.rounds, self.versions
-        return {f"master/{name}": t for name, t in zip(KEPT, kept, strict=True)} | outer
+        fields = self.x, self.version, self.touched, self.clock, self.due, self.rounds, self.versions
+        return {f"master/{name}": t for name, t in zip(KEPT, fields, strict=True)} | outer
 
     def tick(self, called: bool) -> Desk:
         """Returns the state one local step later. A `sync()` call does not advance the clock."""
@@ -229,7 +229,7 @@ class Desk:
         return replace(ctx, rank=rank, round=round, key=replace(ctx.key, rank=rank, round=round))
 
     def apply(
-        self, frames: dict[int, Bytes], at: dict[int, RoundContext], outer: Outer, ctx: RoundContext
+        self, frames: dict[int, Bytes], contexts: dict[int, RoundContext], outer: Outer, ctx: RoundContext
     ) -> Desk:
         """Returns the master's state after x = outer(x, (sum of sent) / N).
 
@@ -238,7 +238,7 @@ class Desk:
         """
         bodies, alarms = {}, []
         for rank, frame in frames.items():
-            bodies[rank], broken = unseal_update(frame, rank, at[rank])
+            bodies[rank], broken = unseal_update(frame, rank, contexts[rank])
             if broken is not None:
                 alarms.append((rank, broken))
         if alarms:
@@ -248,8 +248,8 @@ class Desk:
         updates = []
         for rank, body in bodies.items():
             # Ranks that are in different rounds may use different densities.
-            reader = at[rank].reader(body, rank)
-            updates.append(Codec(at[rank], len(bodies)).read(reader, rank))
+            reader = contexts[rank].reader(body, rank)
+            updates.append(Codec(contexts[rank], len(bodies)).read(reader, rank))
             reader.end()
         mean = Outcome.of(Result(0, ctx.spans.d, updates, ctx.N), ctx)
         mean.check()
@@ -258,15 +258,15 @@ class Desk:
         touched = torch.where(changed(self.x, x), version, self.touched)
         return replace(self, x=x, version=version, touched=touched, outer=outer_state)
 
-    def replies(self, at: dict[int, RoundContext], root: int) -> dict[int, Bytes]:
+    def replies(self, contexts: dict[int, RoundContext], root: int) -> dict[int, Bytes]:
         """Returns the reply for each of these ranks, which carries the master's model."""
         frames: dict[int, Bytes] = {}
-        for rank, place in at.items():
+        for rank, rank_ctx in contexts.items():
             since = int(self.versions[rank])
-            news = (self.touched > since).nonzero().view(-1)
+            changed_index = (self.touched > since).nonzero().view(-1)
             head = Head(since, int(self.version), True, Form.WHOLE)
-            body = encode_values(self.x, news, head)
-            frames[rank] = seal(Kind.ANCHOR, place.address(root), body)
+            body = encode_values(self.x, changed_index, head)
+            frames[rank] = seal(Kind.ANCHOR, rank_ctx.address(root), body)
         return frames
 
     def after(self, ctx: RoundContext) -> Desk:

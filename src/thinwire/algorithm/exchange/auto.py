@@ -60,19 +60,19 @@ class Auto(Streaming):
 
     def choose(self, compressor: Compressor, N: int) -> tuple[Gather | Sharded, str]:
         """Returns the exchange for N workers with this compressor, and the reason."""
-        if (few := self.gather_up_to) >= N:
-            return Gather(self.feedback), f"up to {few} workers send least if each sends to all"
-        why = why_not_sharded(compressor) or _why_not_denser(compressor)
-        if why is not None:
-            return Gather(self.feedback), f"{why}; so the traffic grows with the {N} workers"
+        if (limit := self.gather_up_to) >= N:
+            return Gather(self.feedback), f"up to {limit} workers send least if each sends to all"
+        reason = why_not_sharded(compressor) or _why_not_denser(compressor)
+        if reason is not None:
+            return Gather(self.feedback), f"{reason}; so the traffic grows with the {N} workers"
         return Sharded(self.feedback), (
             f"each of the {N} workers averages a part of the model, so that the traffic on a link "
             "does not grow with their number"
         )
 
     def notes_for(self, compressor: Compressor, N: int) -> list[str]:
-        exchange, why = self.choose(compressor, N)
-        return [f"the exchange is {type(exchange).__name__}: {why}"]
+        exchange, reason = self.choose(compressor, N)
+        return [f"the exchange is {type(exchange).__name__}: {reason}"]
 
     def check(self, compressor: Compressor, spans: Spans) -> None:
         check_feedback(self.feedback, compressor, spans, "the exchange")
@@ -108,5 +108,5 @@ def _why_not_denser(compressor: Compressor) -> str | None:
     """Returns why error feedback might diverge if means were denser than updates, or None."""
     for C in compressors_in(compressor):
         if C.sparsifier.drops and C.quantizer.scales and not C.quantizer.rounds_biased:
-            return f"{C!r} rounds without bias, whose error grows with the entries that it keeps"
+            return f"{C!r} uses unbiased rounding, whose error grows with the density"
     return None

@@ -216,17 +216,17 @@ class ExcludingRanks(Exchange):
     ) -> RoundCoroutine:
         delta = delta[:]
         s = ctx.N / (ctx.N - len(self.left_out))
-        out = ctx.rank in self.left_out
+        is_excluded = ctx.rank in self.left_out
         pending = {k: self.exchange.state_field(k).pending for k in state}
-        given = {k: v / s if pending[k] == "mean" else v for k, v in state.items()}
-        own = [k for k in state if out and pending[k] == "own"]
-        if out:
+        round_state = {k: v / s if pending[k] == "mean" else v for k, v in state.items()}
+        own_residuals = [k for k in state if is_excluded and pending[k] == "own"]
+        if is_excluded:
             delta = torch.zeros_like(delta)
-            given |= {k: torch.zeros_like(state[k]) for k in own}
-        v, after = yield from self.exchange.round(anchor, delta, given, ctx)
+            round_state |= {k: torch.zeros_like(state[k]) for k in own_residuals}
+        v, after = yield from self.exchange.round(anchor, delta, round_state, ctx)
         after = {k: x * s if pending.get(k) == "mean" else x for k, x in after.items()}
         # In a ring, a segment's owner also keeps the error from compressing the segment's sum.
-        return v * s, after | {k: state[k] + after[k] for k in own}
+        return v * s, after | {k: state[k] + after[k] for k in own_residuals}
 
 
 @dataclass(frozen=True, repr=False)
@@ -365,22 +365,22 @@ def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> Exchang
 
 
 def check_feedback(
-    feedback: Feedback | NoFeedback, compressor: Compressor, spans: Spans, whose: str
+    feedback: Feedback | NoFeedback, compressor: Compressor, spans: Spans, exchange_name: str
 ) -> None:
     """Raises a ConfigError if training with this feedback and compressor would drift or diverge."""
     if isinstance(feedback, NoFeedback):
         if compressor.biased and feedback.permit == "unbiased":
             raise ConfigError(
-                f"{whose}: {compressor!r} is biased and feedback is off, so what it leaves out is "
-                "lost permanently. Turn feedback on (Feedback(), or exchange=Auto()), choose an "
-                "unbiased compressor (scale='none', RandK(rescale=True)), or allow the loss: "
-                "NoFeedback(permit='biased')"
+                f"{exchange_name}: {compressor!r} is biased and feedback is off, so what it "
+                "leaves out is lost permanently. Turn feedback on (Feedback(), or "
+                "exchange=Auto()), choose an unbiased compressor (scale='none', "
+                "RandK(rescale=True)), or allow the loss: NoFeedback(permit='biased')"
             )
     elif compressor.contraction(spans) <= 0 and feedback.permit == "contraction":
         raise ConfigError(
-            f"{whose}: {compressor!r} is not a contraction on these tensors, so its residual may "
-            "grow without bound. Use scale='fit' or 'beta', more levels or a smaller bucket, turn "
-            "feedback off (NoFeedback()), or allow it: Feedback(permit='any')"
+            f"{exchange_name}: {compressor!r} is not a contraction on these tensors, so its "
+            "residual may grow without bound. Use scale='fit' or 'beta', more levels or a smaller "
+            "bucket, turn feedback off (NoFeedback()), or allow it: Feedback(permit='any')"
         )
 
 
@@ -394,11 +394,11 @@ def unseal_updates(frames: list[Bytes], ctx: RoundContext) -> list[memoryview]:
     Raises:
         NonFiniteError: some ranks sent an alarm; the error names them all.
     """
-    each = [unseal_update(frame, rank, ctx) for rank, frame in enumerate(frames)]
-    alarms = [(rank, name) for rank, (_, name) in enumerate(each) if name is not None]
+    unsealed = [unseal_update(frame, rank, ctx) for rank, frame in enumerate(frames)]
+    alarms = [(rank, name) for rank, (_, name) in enumerate(unsealed) if name is not None]
     if alarms:
         raise NonFiniteError(alarms, ctx.round)
-    return [body for body, _ in each]
+    return [body for body, _ in unsealed]
 
 
 def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryview, str | None]:

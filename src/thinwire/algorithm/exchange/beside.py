@@ -19,7 +19,7 @@ NOTE = 256
 
 
 def note_beside(
-    exchange: CommCoroutine[R], own: Sequence[int], ctx: RoundContext
+    exchange: CommCoroutine[R], local_note: Sequence[int], ctx: RoundContext
 ) -> CommCoroutine[tuple[R, list[int]]]:
     """Runs an exchange, and returns its result and the element-wise maximum of all ranks' notes.
 
@@ -27,21 +27,21 @@ def note_beside(
 
     Args:
         exchange: the coroutine that all ranks run.
-        own: this rank's note: a few integers. Notes have the same length on all ranks.
+        local_note: this rank's note: a few integers. Notes have the same length on all ranks.
         ctx: the round's context.
 
     Raises:
         FrameError: a rank's note is broken.
     """
-    others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
+    peers = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
     # A fixed width makes a resumed run count the same bytes as an uninterrupted run.
-    body = struct.pack(f"<{len(own)}q", *own)
+    body = struct.pack(f"<{len(local_note)}q", *local_note)
     frame = seal(Kind.HELLO, ctx.address(ctx.rank, WATCH_PART), body)
-    sends = tuple(Send(other, frame, NOTE) for other in others)
-    recvs = tuple(Recv(other, NOTE) for other in others)
+    sends = tuple(Send(peer, frame, NOTE) for peer in peers)
+    recvs = tuple(Recv(peer, NOTE) for peer in peers)
     result, frames = yield from frames_beside(exchange, sends, recvs)
-    notes = [_note(each, rank, len(own), ctx) for rank, each in zip(others, frames, strict=True)]
-    return result, largest_of([own, *notes])
+    notes = [_read_note(peer_frame, rank, len(local_note), ctx) for rank, peer_frame in zip(peers, frames, strict=True)]
+    return result, largest_of([local_note, *notes])
 
 
 def largest_of(notes: Sequence[Sequence[int]]) -> list[int]:
@@ -54,7 +54,7 @@ def largest_of(notes: Sequence[Sequence[int]]) -> list[int]:
     return [max(numbers) for numbers in zip(*notes, strict=True)]
 
 
-def _note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[int]:
+def _read_note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[int]:
     _, body = unseal(frame, ctx.address(rank, WATCH_PART), Kind.HELLO)
     if len(body) != 8 * length:
         raise FrameError(
@@ -77,27 +77,27 @@ def frames_beside(
     answer: CommResult
     try:
         yield from sendrecv(sends, upcoming=recvs)
-        ask = next(exchange)
+        request = next(exchange)
         while True:
             try:
-                if recvs and isinstance(ask, CommStep) and not ask.flush:
-                    if ask.recvs:
+                if recvs and isinstance(request, CommStep) and not request.flush:
+                    if request.recvs:
                         awaited, recvs = recvs, ()
-                        answer = yield replace(ask, recvs=awaited + ask.recvs)
+                        answer = yield replace(request, recvs=awaited + request.recvs)
                         assert isinstance(answer, list)
                         frames, answer = answer[: len(awaited)], answer[len(awaited) :]
                     else:
-                        answer = yield replace(ask, upcoming=recvs + ask.upcoming)
+                        answer = yield replace(request, upcoming=recvs + request.upcoming)
                 else:
                     if awaited := recvs:
                         recvs = ()
                         frames = yield from sendrecv(recvs=awaited)
-                    answer = yield ask
+                    answer = yield request
             except (TransportError, FrameError) as error:
                 recvs = ()
-                ask = exchange.throw(error)
+                request = exchange.throw(error)
             else:
-                ask = exchange.send(answer)
+                request = exchange.send(answer)
     except StopIteration as stop:
         result: R = stop.value
     except (NonFiniteError, FrameError):

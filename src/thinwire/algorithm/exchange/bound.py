@@ -96,10 +96,10 @@ def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
     if sum(norm > 0 for norm in norms) < FEWEST:
         return (1.0,) * len(norms)
     if isinstance(bound, DropAbove):
-        most = bound.times * median_of(norms)
-        return tuple(float(n <= most) for n in norms)
-    most = bound * median_of(norms)
-    return tuple(1.0 if n <= most or not n else float(host.float_(most / n)) for n in norms)
+        max_norm = bound.times * median_of(norms)
+        return tuple(float(n <= max_norm) for n in norms)
+    max_norm = bound * median_of(norms)
+    return tuple(1.0 if n <= max_norm or not n else float(host.float_(max_norm / n)) for n in norms)
 
 
 def median_of(values: Iterable[float]) -> float:
@@ -107,8 +107,8 @@ def median_of(values: Iterable[float]) -> float:
 
     So even if half of the workers send oversized updates, the median comes from an ordinary worker.
     """
-    some = sorted(value for value in values if value > 0)
-    return some[(len(some) - 1) // 2] if some else 0.0
+    positive = sorted(value for value in values if value > 0)
+    return positive[(len(positive) - 1) // 2] if positive else 0.0
 
 
 def norm_of(payload: Payload, C: Compressor) -> float:
@@ -120,12 +120,12 @@ def norm_of(payload: Payload, C: Compressor) -> float:
 
 def l2(values: Tensor) -> float:
     """Returns the l2 norm of (n,) float32 values without overflow, identically on all devices."""
-    all_of_them, table = host.ints([0, len(values)]), kernels.active(values.device)
-    norm = float(table.norms(values, all_of_them, "l2"))
+    one_block, table = host.ints([0, len(values)]), kernels.active(values.device)
+    norm = float(table.norms(values, one_block, "l2"))
     if norm < host.LARGEST:
         return norm
     # Kernels clamp the norm to the float32 maximum, so recompute it from scaled-down values.
-    return float(table.norms(values * SMALLER, all_of_them, "l2")) / SMALLER
+    return float(table.norms(values * SMALLER, one_block, "l2")) / SMALLER
 
 
 def noted(shares: Sequence[float]) -> CommCoroutine[None]:

@@ -77,17 +77,17 @@ def broadcast(
     source, targets = _neighbours(rank, N, root, fan)
     errors: list[FrameError] = []
 
-    def take(number: int, frame: Bytes | None) -> Bytes:
-        at, piece = Address(run, number, root, part), pieces[number]
+    def process_piece(number: int, frame: Bytes | None) -> Bytes:
+        address, piece = Address(run, number, root, part), pieces[number]
         if frame is None:
-            return seal_pooled(Kind.VECTOR, at, host.bytes_of(piece))
+            return seal_pooled(Kind.VECTOR, address, host.bytes_of(piece))
         try:
-            piece.copy_(_values(frame, at, piece))
+            piece.copy_(_values(frame, address, piece))
         except FrameError as error:
             errors.append(error)
         return frame
 
-    yield from _relay(pieces, source, targets, take, forwarded=source is not None)
+    yield from _relay(pieces, source, targets, process_piece, forwarded=source is not None)
     if errors:
         raise errors[0]
     return vector
@@ -95,11 +95,11 @@ def broadcast(
 
 def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
     """Overwrites a tensor of any dtype and device with rank 0's values; see `broadcast`."""
-    held = tensor.detach()
-    dense = held.contiguous()
+    detached = tensor.detach()
+    dense = detached.contiguous()
     yield from broadcast(dense.view(-1).view(torch.uint8), run, BUFFER_PART, rank, N)
-    if rank != ROOT and not held.is_contiguous():
-        flat.once_each(held).copy_(flat.once_each(dense, like=held))
+    if rank != ROOT and not detached.is_contiguous():
+        flat.once_each(detached).copy_(flat.once_each(dense, like=detached))
 
 
 def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
@@ -117,9 +117,10 @@ def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCor
             continue
         raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
         yield from adopt(joined := torch.cat(raw), run, rank, N)
-        for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
+        chunks = joined.split([len(tensor_bytes) for tensor_bytes in raw])  # type: ignore[no-untyped-call]
+        for tensor, chunk in zip(batch, chunks, strict=True):
             # Copy, since the tensor's offset in the buffer may not be aligned for its dtype.
-            values = own.clone().view(tensor.dtype).view(tensor.shape)
+            values = chunk.clone().view(tensor.dtype).view(tensor.shape)
             flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
 
@@ -145,21 +146,21 @@ def stream(
     """
     if len(chain) < 2 or not size:
         return None
-    place, errors = chain.index(rank), []
+    position, errors = chain.index(rank), []
     pieces = _pieces(torch.empty(size, dtype=torch.uint8, device="meta"))
 
-    def take(number: int, frame: Bytes | None) -> Bytes:
-        at, low = Address(run, number, chain[0], BUFFER_PART), number * PIECE
+    def process_piece(number: int, frame: Bytes | None) -> Bytes:
+        address, low = Address(run, number, chain[0], BUFFER_PART), number * PIECE
         try:
             if frame is None:
-                return seal_pooled(Kind.VECTOR, at, read(low, low + len(pieces[number])))
-            write(low, host.bytes_of(_values(frame, at, pieces[number])))
+                return seal_pooled(Kind.VECTOR, address, read(low, low + len(pieces[number])))
+            write(low, host.bytes_of(_values(frame, address, pieces[number])))
         except Exception as error:
             errors.append(error)
-        return seal_pooled(Kind.VECTOR, at, b"") if frame is None else frame
+        return seal_pooled(Kind.VECTOR, address, b"") if frame is None else frame
 
-    source = chain[place - 1] if place else None
-    yield from _relay(pieces, source, list(chain[place + 1 : place + 2]), take, bool(place))
+    source = chain[position - 1] if position else None
+    yield from _relay(pieces, source, list(chain[position + 1 : position + 2]), process_piece, bool(position))
     return next(iter(errors), None)
 
 
@@ -195,25 +196,25 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
         if rank == last:
             piece.copy_(total.div_(divisor(ctx.N, total)))
             return b""
-        at = Address(ctx.run, number, rank, BUFFER_PART)
-        return seal_pooled(Kind.VECTOR, at, host.bytes_of(total))
+        address = Address(ctx.run, number, rank, BUFFER_PART)
+        return seal_pooled(Kind.VECTOR, address, host.bytes_of(total))
 
     yield from _relay(pieces, rank - 1 if rank else None, [rank + 1] if rank < last else [], add)
     # Asynchronous workers are in different rounds, so this message has a fixed number.
-    at = replace(ctx.address(rank, WATCH_PART), round=0)
-    found = yield from decide(problem, lambda infos: next(filter(None, infos), {}), at, ctx.N)
-    if "problem" in found:
-        raise FrameError(f"the mean of the models failed on all ranks: {found['problem']}")
-    if "tensor" in found:
-        raise NonFiniteError([(ALL_RANKS, found["tensor"])], ctx.round)
+    address = replace(ctx.address(rank, WATCH_PART), round=0)
+    first_problem = yield from decide(problem, lambda infos: next(filter(None, infos), {}), address, ctx.N)
+    if "problem" in first_problem:
+        raise FrameError(f"the mean of the models failed on all ranks: {first_problem['problem']}")
+    if "tensor" in first_problem:
+        raise NonFiniteError([(ALL_RANKS, first_problem["tensor"])], ctx.round)
     return (yield from broadcast(vector, ctx.run, BUFFER_PART, rank, ctx.N, root=last))
 
 
 def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, list[int]]:
     """Returns this rank's source (None for the root), and its targets, at most `fan` of them."""
-    place = (rank - root) % N
-    after = range(fan * place + 1, min(fan * (place + 1) + 1, N))
-    return ((place - 1) // fan + root) % N if place else None, [(p + root) % N for p in after]
+    position = (rank - root) % N
+    children = range(fan * position + 1, min(fan * (position + 1) + 1, N))
+    return ((position - 1) // fan + root) % N if position else None, [(p + root) % N for p in children]
 
 
 def _pieces(vector: Tensor) -> list[Tensor]:
@@ -226,36 +227,36 @@ def _relay(
     pieces: list[Tensor],
     source: int | None,
     targets: list[int],
-    take: Callable[[int, Bytes | None], Bytes],
+    process_piece: Callable[[int, Bytes | None], Bytes],
     forwarded: bool = False,
 ) -> CommCoroutine[None]:
-    """Receives one frame for each piece, and sends on the frame that `take` returns.
+    """Receives one frame for each piece, and sends on the frame that `process_piece` returns.
 
     Args:
         pieces: the pieces of this rank's vector.
-        source: the previous rank. None on the first rank, where `take` gets None for each frame.
+        source: the previous rank. None on the first rank, where `process_piece` gets no frames.
         targets: the next ranks.
-        take: called with a piece's number and its frame; returns the frame to send.
-        forwarded: whether `take` returns the frames that it is given.
+        process_piece: called with a piece's number and its frame; returns the frame to send.
+        forwarded: whether `process_piece` returns the frames that it is given.
     """
     bounds = [HEADER + piece.nbytes for piece in pieces]
     recvs = () if source is None else tuple(Recv(source, bound) for bound in bounds)
     sends: tuple[Send, ...] = ()
     for number, bound in enumerate(bounds):
         # Flush, or the transport would keep all sent frames, which amount to a second vector.
-        now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + AHEAD]
-        frames = (yield CommStep(sends, now, upcoming, flush=True)) if sends or now else []
+        current, upcoming = recvs[number : number + 1], recvs[number + 1 : number + AHEAD]
+        frames = (yield CommStep(sends, current, upcoming, flush=True)) if sends or current else []
         assert isinstance(frames, list)
-        frame = take(number, frames[0] if frames else None)
-        sends = tuple(Send(to, frame, bound, forwarded) for to in targets)
+        frame = process_piece(number, frames[0] if frames else None)
+        sends = tuple(Send(target, frame, bound, forwarded) for target in targets)
     if sends:
         yield CommStep(sends)
 
 
-def _values(frame: Bytes, at: Address, like: Tensor) -> Tensor:
+def _values(frame: Bytes, address: Address, like: Tensor) -> Tensor:
     """Returns the piece in a frame, on the host, with the length and dtype of `like`."""
-    _, body = unseal(frame, at, Kind.VECTOR)
-    reader = Reader(body, f"frame from rank {at.rank}, piece {at.round} of a vector")
+    _, body = unseal(frame, address, Kind.VECTOR)
+    reader = Reader(body, f"frame from rank {address.rank}, piece {address.round} of a vector")
     if like.dtype == torch.uint8:
         values = as_tensor(reader.take(len(like), "vector"))
     else:

@@ -1,8 +1,9 @@
 """How ranks agree: each sends its information to rank 0, and all receive the same answer.
 
-Before the first round, the ranks compare versions, settings and tensors (`agree`). Later they make
-small decisions (`decide`), average a number (`agreed_mean`), or check that replicas are still
-bit-identical (`compare`).
+Before the first round, the ranks compare versions, settings and tensors (`agree`); each rank's
+description of these is its *hello*. Later they make small decisions (`decide`), average a number
+(`agreed_mean`), or check that replicas are still bit-identical (`compare`). A *judge* is the
+function that computes rank 0's decision from all ranks' messages.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from thinwire.transport.ranks.base import (
 )
 
 Info = dict[str, Any]
-"""What a worker sends to rank 0, or receives from it, as JSON."""
+"""A JSON message that a worker sends to rank 0, or receives from it."""
 ROOT = 0
 SHORT = 1 << 12
 """The maximum size in bytes of a frame that `decide` sends between rounds."""
@@ -106,14 +107,14 @@ def other_version(mine: Info, theirs: Info) -> str | None:
     )
 
 
-def note_releases(own: Info, others: dict[str, Info]) -> None:
+def note_releases(local_hello: Info, hellos: dict[str, Info]) -> None:
     """Logs which of the named workers run a different but compatible release."""
-    for name, info in others.items():
-        if "thinwire" in info and other_version(own, info) is None:
+    for name, info in hellos.items():
+        if "thinwire" in info and other_version(local_hello, info) is None:
             note_release(name, release_of(info))
 
 
-@lru_cache(maxsize=1024)  # Logs once, though a quorum meets in every round.
+@lru_cache(maxsize=1024)  # Logs only once, although an elastic group compares in every round.
 def note_release(name: str, release: str) -> None:
     """Logs a message if a worker or stored run has a different release than this process."""
     if release != version.__version__:
@@ -123,14 +124,14 @@ def note_release(name: str, release: str) -> None:
         )  # fmt: skip
 
 
-def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
+def agree(local_hello: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
     """Compares all hellos at rank 0.
 
     Returns the run's fingerprint, whether all ranks start from the same parameters, and the indices
     of the hellos' `still` tensors that differ between ranks.
 
     Args:
-        own: this worker's `hello`, or {"problem": text} if the hello could not be built.
+        local_hello: this worker's `hello`, or {"problem": text} if the hello could not be built.
         rank: this worker's rank.
         N: the number of workers.
 
@@ -140,27 +141,27 @@ def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bo
 
     Cost: 2 steps; each worker sends one hello and receives one decision.
     """
-    verdict = yield from decide(own, _judged, Address(0, 0, rank), N, HELLO_BOUND)
-    if not _is_sound(verdict, len(own.get("still", []))):
+    decision = yield from decide(local_hello, _judge_hellos, Address(0, 0, rank), N, HELLO_BOUND)
+    if not _is_valid_decision(decision, len(local_hello.get("still", []))):
         raise FrameError(
             f"frame from rank {ROOT}, before round 0: cannot read whether all ranks have the same "
             "settings"
         )
-    if verdict["error"] is not None:
-        raise ConfigError(verdict["error"])
-    return verdict["run"], verdict["equal"], verdict.get("apart", [])
+    if decision["error"] is not None:
+        raise ConfigError(decision["error"])
+    return decision["run"], decision["equal"], decision.get("apart", [])
 
 
 def decide(
-    own: Info, judge: Callable[[list[Info]], Info], at: Address, N: int, max_bytes: int = SHORT
+    local_info: Info, judge: Callable[[list[Info]], Info], address: Address, N: int, max_bytes: int = SHORT
 ) -> CommCoroutine[Info]:
-    """Gathers every rank's `own` on rank 0, and returns rank 0's decision on every rank.
+    """Gathers every rank's `local_info` on rank 0, and returns rank 0's decision on every rank.
 
     Args:
-        own: what this worker sends, as JSON.
+        local_info: what this worker sends, as JSON.
         judge: called on rank 0 with each rank's message, in rank order; returns the decision. An
             unreadable message is replaced by {"problem": text}.
-        at: this worker's address.
+        address: this worker's address.
         N: the number of workers.
         max_bytes: the maximum size of a frame in bytes.
 
@@ -169,28 +170,28 @@ def decide(
 
     Cost: 2 steps; each worker sends one short frame and receives one.
     """
-    info, root = _sealed(Kind.HELLO, own, at), replace(at, rank=ROOT)
-    if at.rank == ROOT:
-        others = range(1, N)
-        frames = yield from sendrecv((), tuple(Recv(other, max_bytes) for other in others))
+    info, root = _sealed(Kind.HELLO, local_info, address), replace(address, rank=ROOT)
+    if address.rank == ROOT:
+        peers = range(1, N)
+        frames = yield from sendrecv((), tuple(Recv(peer, max_bytes) for peer in peers))
         # Rank 0 also parses its own message, since JSON turns tuples into lists.
-        infos = [_read(f, replace(at, rank=r)) for r, f in enumerate([info, *frames])]
+        infos = [_read(f, replace(address, rank=r)) for r, f in enumerate([info, *frames])]
         answer = _sealed(Kind.VERDICT, judge(infos), root)
-        yield from sendrecv(tuple(Send(other, answer, max_bytes) for other in others))
+        yield from sendrecv(tuple(Send(peer, answer, max_bytes) for peer in peers))
     else:
         yield from sendrecv((Send(ROOT, info, max_bytes),))
         (answer,) = yield from sendrecv(recvs=(Recv(ROOT, max_bytes),))
     _, body = unseal(answer, root, Kind.VERDICT)
     try:
-        verdict = json.loads(bytes(body))
+        decision = json.loads(bytes(body))
     except (ValueError, RecursionError):
-        verdict = None
-    if not isinstance(verdict, dict):
-        where = f"round {at.round}" if at.part else "before round 0"
+        decision = None
+    if not isinstance(decision, dict):
+        where = f"round {address.round}" if address.part else "before round 0"
         raise FrameError(
             f"frame from rank {ROOT}, {where}: cannot read the result of comparing the ranks"
         )
-    return checked_verdict(verdict)
+    return checked_verdict(decision)
 
 
 def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
@@ -203,11 +204,11 @@ def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
     return judged
 
 
-def checked_verdict(verdict: Info) -> Info:
+def checked_verdict(decision: Info) -> Info:
     """Returns the decision, or raises a FrameError if a `strict` judge could not reach one."""
-    if "unreadable" in verdict:
-        raise FrameError(f"the ranks cannot be compared: {verdict['unreadable']}")
-    return verdict
+    if "unreadable" in decision:
+        raise FrameError(f"the ranks cannot be compared: {decision['unreadable']}")
+    return decision
 
 
 def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
@@ -222,9 +223,9 @@ def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
     error = "; ".join(problems) or next((d for d in differences if d), None)
     agreed = {k: v for k, v in hellos[ROOT].items() if k not in ("start", "still", "release")}
     sums = zip(*([t[-1] for t in h.get("still", [])] for h in hellos), strict=False)
-    apart = [number for number, checksums in enumerate(sums) if len(set(checksums)) > 1]
+    differing = [number for number, checksums in enumerate(sums) if len(set(checksums)) > 1]
     return {
-        **({"apart": apart} if apart else {}),
+        **({"apart": differing} if differing else {}),
         "error": error,
         "run": crc32(json.dumps(agreed, sort_keys=True).encode()),
         "equal": len({h.get("start") for h in hellos}) == 1,
@@ -233,13 +234,13 @@ def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
 
 def _problems(hellos: list[dict[str, Any]]) -> list[str]:
     """Returns each problem once, with the ranks that have it."""
-    whose: dict[str, list[int]] = {}
+    ranks_by_problem: dict[str, list[int]] = {}
     for rank, info in enumerate(hellos):
         if "problem" in info:
-            whose.setdefault(info["problem"], []).append(rank)
+            ranks_by_problem.setdefault(info["problem"], []).append(rank)
     return [
         f"rank {ranks[0]}: {text}" if len(ranks) == 1 else f"ranks {ranks}: {text}"
-        for text, ranks in whose.items()
+        for text, ranks in ranks_by_problem.items()
     ]
 
 
@@ -249,26 +250,26 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
     tail = "; all ranks must be given the same"
     if (versions := other_version(root, other)) is not None:
         return head + versions
-    ours, its = (
+    root_run, other_run = (
         {
             "settings": side.get("settings", {}),
             "tensors": [*side.get("tensors", []), *(t[:-1] for t in side.get("still", []))],
         }
         for side in (root, other)
     )
-    found = mismatch(ours, its)
+    found = mismatch(root_run, other_run)
     if found is not None:
         return f"{head}{found.name}: {found.theirs} against {found.mine}{tail}"
-    if (own := root.get("statistics", 0)) != (sent := other.get("statistics", 0)):
+    if (root_count := root.get("statistics", 0)) != (other_count := other.get("statistics", 0)):
         return (
-            f"{head}the running statistics that rounds share: {sent} entries against {own}; all "
-            "ranks need the same normalization layers, and the same buffers="
+            f"{head}the running statistics that rounds share: {other_count} entries against "
+            f"{root_count}; all ranks need the same normalization layers, and the same buffers="
         )
     # Runs that were stored by earlier releases have no record of quantized weights.
-    mine, theirs = root.get("quantized"), other.get("quantized")
-    if not (isinstance(mine, dict) and isinstance(theirs, dict)) or mine == theirs:
+    root_sums, other_sums = root.get("quantized"), other.get("quantized")
+    if not (isinstance(root_sums, dict) and isinstance(other_sums, dict)) or root_sums == other_sums:
         return None
-    name = next(name for name in (*mine, *theirs) if mine.get(name) != theirs.get(name))
+    name = next(name for name in (*root_sums, *other_sums) if root_sums.get(name) != other_sums.get(name))
     return f"{head}the frozen, quantized tensor {name!r}; load the same base on all workers"
 
 
@@ -303,12 +304,12 @@ def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False)
         >>> mismatch({"settings": {"H": 4}}, {"settings": {"H": 8}})
         Mismatch(kind='settings', name='H', mine='4', theirs='8')
     """
-    own, other = mine.get("settings", {}), theirs.get("settings", {})
-    for name in sorted({*own, *other}):
-        unknown = strict and not (name in own and name in other)
-        if unknown or own.get(name) != other.get(name):
+    my_settings, their_settings = mine.get("settings", {}), theirs.get("settings", {})
+    for name in sorted({*my_settings, *their_settings}):
+        unknown = strict and not (name in my_settings and name in their_settings)
+        if unknown or my_settings.get(name) != their_settings.get(name):
             absent = "unknown" if strict else "None"
-            sides = (show(side[name]) if name in side else absent for side in (own, other))
+            sides = (show(side[name]) if name in side else absent for side in (my_settings, their_settings))
             return Mismatch("settings", name, *sides)
     tensors = zip_longest(mine.get("tensors", []), theirs.get("tensors", []))
     for number, (a, b) in enumerate(tensors):
@@ -353,48 +354,48 @@ def _read(frame: Bytes, at: Address) -> Info:
     return info if isinstance(info, dict) else {"problem": "its hello is not a JSON object"}
 
 
-def _judged(hellos: list[Info]) -> Info:
-    hellos = [_checked(info) for info in hellos]
+def _judge_hellos(hellos: list[Info]) -> Info:
+    hellos = [_checked_hello(info) for info in hellos]
     note_releases(hellos[ROOT], {f"rank {rank}": info for rank, info in enumerate(hellos)})
     return judge(hellos)
 
 
-def _checked(info: Info) -> Info:
+def _checked_hello(info: Info) -> Info:
     if isinstance(info.get("problem"), str):
         return {"problem": info["problem"]}
     shapes = {"thinwire": str, "settings": dict, "tensors": list, "start": str}
     if not (
         all(isinstance(info.get(name), kind) for name, kind in shapes.items())
-        and all(_names_tensor(t) for t in info["tensors"])
+        and all(_is_tensor_entry(t) for t in info["tensors"])
         and isinstance(info.get("still", []), list)
-        and all(_names_tensor(t) and isinstance(t[-1], str) for t in info.get("still", []))
+        and all(_is_tensor_entry(t) and isinstance(t[-1], str) for t in info.get("still", []))
     ):
         return {"problem": "its hello lacks version, settings, tensors or start"}
     return info
 
 
-def _names_tensor(info: Any) -> bool:
+def _is_tensor_entry(info: Any) -> bool:
     return isinstance(info, list) and len(info) > 0 and isinstance(info[0], str)
 
 
-def _is_sound(verdict: Info, still: int) -> bool:
-    return isinstance(verdict.get("error"), str) or (
-        verdict.get("error", "") is None
-        and type(verdict.get("run")) is int
-        and 0 <= verdict["run"] < 1 << 32
-        and type(verdict.get("equal")) is bool
-        and isinstance(verdict.get("apart", []), list)
-        and all(type(n) is int and 0 <= n < still for n in verdict.get("apart", []))
+def _is_valid_decision(decision: Info, frozen_count: int) -> bool:
+    return isinstance(decision.get("error"), str) or (
+        decision.get("error", "") is None
+        and type(decision.get("run")) is int
+        and 0 <= decision["run"] < 1 << 32
+        and type(decision.get("equal")) is bool
+        and isinstance(decision.get("apart", []), list)
+        and all(type(n) is int and 0 <= n < frozen_count for n in decision.get("apart", []))
     )
 
 
-def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]:
+def agreed_mean(local_value: float | Refused, ctx: RoundContext) -> CommCoroutine[float]:
     """Returns the mean of a number over all workers, ignoring NaNs, bit-identical on every worker.
 
     Cost: 2 steps, 34 bytes each way between every worker and rank 0.
 
     Args:
-        own: this worker's number, or the error that prevented the worker from computing it.
+        local_value: this worker's number, or the error that prevented the worker from computing it.
         ctx: the context of this round.
 
     Raises:
@@ -403,19 +404,19 @@ def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]
     """
     max_bytes = HEADER + ABORT_BODY
     if ctx.rank != ROOT:
-        yield from sendrecv((Send(ROOT, _frame(own, ctx), max_bytes),))
+        yield from sendrecv((Send(ROOT, _frame(local_value, ctx), max_bytes),))
         (frame,) = yield from sendrecv(recvs=(Recv(ROOT, max_bytes),))
         answer = _number(frame, ROOT, ctx)
     else:
-        others = range(1, ctx.N)
-        frames = yield from sendrecv(recvs=tuple(Recv(rank, max_bytes) for rank in others))
-        values = [own, *(_number(f, rank, ctx) for f, rank in zip(frames, others, strict=True))]
-        refused = [c for c in values if not isinstance(c, float)]
+        peers = range(1, ctx.N)
+        frames = yield from sendrecv(recvs=tuple(Recv(rank, max_bytes) for rank in peers))
+        values = [local_value, *(_number(f, rank, ctx) for f, rank in zip(frames, peers, strict=True))]
+        errors = [c for c in values if not isinstance(c, float)]
         numbers = [c for c in values if isinstance(c, float) and not math.isnan(c)]
         mean = sum(numbers) / len(numbers) if numbers else math.nan
-        answer = refused[0] if refused else mean
+        answer = errors[0] if errors else mean
         frame = _frame(answer, ctx)
-        yield from sendrecv(tuple(Send(rank, frame, max_bytes) for rank in others))
+        yield from sendrecv(tuple(Send(rank, frame, max_bytes) for rank in peers))
     if not isinstance(answer, float):
         raise answer
     return answer
@@ -428,15 +429,15 @@ def mean_traffic(at: TrafficContext) -> Traffic:
         yield from sendrecv((Send(ROOT, number, n),))
         yield from receive(CommStep(recvs=(Recv(ROOT, n),)), at)
         return
-    others = [rank for rank in range(at.N) if rank != ROOT]
-    yield from receive(CommStep(recvs=tuple(Recv(rank, n) for rank in others)), at)
-    yield from sendrecv(tuple(Send(rank, number, n) for rank in others))
+    peers = [rank for rank in range(at.N) if rank != ROOT]
+    yield from receive(CommStep(recvs=tuple(Recv(rank, n) for rank in peers)), at)
+    yield from sendrecv(tuple(Send(rank, number, n) for rank in peers))
 
 
-def _frame(own: float | Refused, ctx: RoundContext) -> Bytes:
-    if isinstance(own, float):
-        return ctx.seal(Kind.NUMBER, struct.pack("<d", own))
-    return ctx.seal(Kind.REFUSAL, encode_abort(own))
+def _frame(value: float | Refused, ctx: RoundContext) -> Bytes:
+    if isinstance(value, float):
+        return ctx.seal(Kind.NUMBER, struct.pack("<d", value))
+    return ctx.seal(Kind.REFUSAL, encode_abort(value))
 
 
 def _number(frame: Bytes, rank: int, ctx: RoundContext) -> float | Refused:
@@ -452,13 +453,13 @@ def _number(frame: Bytes, rank: int, ctx: RoundContext) -> float | Refused:
         return error
 
 
-def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
+def compare(vectors: Held, ctx: RoundContext) -> CommCoroutine[None]:
     """Raises an error on every rank if vectors of the same name differ between ranks.
 
     Cost: 2 steps; each worker sends 16 bytes per tensor, and receives about a hundred bytes.
 
     Args:
-        held: this worker's vectors.
+        vectors: this worker's vectors.
         ctx: this worker's context after `ctx.round` rounds.
 
     Raises:
@@ -466,12 +467,12 @@ def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
             and the first tensor that differs.
         FrameError: a rank's hashes were damaged in transit.
     """
-    own = {name: digests(tensor, spans) for name, (tensor, spans) in held.items()}
-    at = ctx.address(ctx.rank, WATCH_PART)
-    verdict = yield from decide({"held": own}, strict(first_difference), at, ctx.N, HELLO_BOUND)
-    if verdict["ranks"]:
-        spans = held[verdict["name"]][1] if verdict["name"] in held else ctx.spans
-        raise DivergedError(verdict["ranks"], _named(verdict, spans), ctx.round)
+    local_digests = {name: digests(tensor, spans) for name, (tensor, spans) in vectors.items()}
+    address = ctx.address(ctx.rank, WATCH_PART)
+    decision = yield from decide({"held": local_digests}, strict(first_difference), address, ctx.N, HELLO_BOUND)
+    if decision["ranks"]:
+        spans = vectors[decision["name"]][1] if decision["name"] in vectors else ctx.spans
+        raise DivergedError(decision["ranks"], _describe_difference(decision, spans), ctx.round)
 
 
 def first_problem(infos: list[Info]) -> Info:
@@ -528,25 +529,25 @@ def first_difference(infos: list[Info]) -> Info:
         >>> first_difference([{"held": {"x": "a" * 16}}, {"held": {"y": "b" * 16}}])
         {'ranks': []}
     """
-    held: list[dict[str, str]] = [
+    by_rank: list[dict[str, str]] = [
         info["held"] if isinstance(info.get("held"), dict) else {} for info in infos
     ]
-    for name in dict.fromkeys(name for own in held for name in own):
-        digests = {rank: str(own[name]) for rank, own in enumerate(held) if name in own}
-        (usual, many), *others = Counter(digests.values()).most_common()
-        if others:
-            most = 2 * many > len(digests)
-            ranks = [rank for rank, digest in digests.items() if digest != usual or not most]
-            other = next(digest for digest in digests.values() if digest != usual)
-            pieces = range(0, max(len(usual), len(other)), DIGEST)
-            at = next(n for n in pieces if usual[n : n + DIGEST] != other[n : n + DIGEST])
-            piece = at // DIGEST
+    for name in dict.fromkeys(name for rank_digests in by_rank for name in rank_digests):
+        digests = {rank: str(rank_digests[name]) for rank, rank_digests in enumerate(by_rank) if name in rank_digests}
+        (commonest, count), *minority = Counter(digests.values()).most_common()
+        if minority:
+            has_majority = 2 * count > len(digests)
+            ranks = [rank for rank, digest in digests.items() if digest != commonest or not has_majority]
+            different = next(digest for digest in digests.values() if digest != commonest)
+            pieces = range(0, max(len(commonest), len(different)), DIGEST)
+            offset = next(n for n in pieces if commonest[n : n + DIGEST] != different[n : n + DIGEST])
+            piece = offset // DIGEST
             return {"ranks": ranks, "name": name, "piece": piece, "pieces": len(pieces)}
     return {"ranks": []}
 
 
-def _named(verdict: Info, spans: Spans) -> str:
-    name, names = verdict["name"], spans.names
-    if verdict["pieces"] != len(names) or len(names) == 0:
+def _describe_difference(decision: Info, spans: Spans) -> str:
+    name, names = decision["name"], spans.names
+    if decision["pieces"] != len(names) or len(names) == 0:
         return f"the {name}"
-    return f"tensor {names[verdict['piece']]!r} of the {name}"
+    return f"tensor {names[decision['piece']]!r} of the {name}"

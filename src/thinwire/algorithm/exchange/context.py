@@ -62,12 +62,12 @@ class RoundContext:
     far: bool = False
 
     def __post_init__(self) -> None:
-        agreed = self.compressor
-        if self.thinned is not None and self.thinned[1] is agreed:
-            agreed = self.thinned[0]  # This context is a copy, possibly for another round.
-        own = in_stage(agreed, self.turn, sparsity_at(self.H, self.turn))
-        object.__setattr__(self, "compressor", own)
-        object.__setattr__(self, "thinned", None if own is agreed else (agreed, own))
+        configured = self.compressor
+        if self.thinned is not None and self.thinned[1] is configured:
+            configured = self.thinned[0]  # This context is a copy, possibly for another round.
+        current = in_stage(configured, self.turn, sparsity_at(self.H, self.turn))
+        object.__setattr__(self, "compressor", current)
+        object.__setattr__(self, "thinned", None if current is configured else (configured, current))
 
     @property
     def turn(self) -> int:

@@ -40,12 +40,12 @@ def first_nonfinite(index: Tensor | None, values: Tensor, starts: Tensor) -> int
         values: (n,) float32.
         starts: the offset of each tensor, followed by d.
     """
-    look = kernels.active(values.device).first_nonfinite
+    find_nonfinite = kernels.active(values.device).first_nonfinite
     if index is None:
-        return look(values, starts)
-    if index.device != host.CPU and look(values, host.ints([0, len(values)])) < 0:
+        return find_nonfinite(values, starts)
+    if index.device != host.CPU and find_nonfinite(values, host.ints([0, len(values)])) < 0:
         return -1  # Mapping elements to tensors is needed only if a value is not finite.
-    return look(values, host.to_cpu(torch.searchsorted(index, host.constant(starts, index.device))))
+    return find_nonfinite(values, host.to_cpu(torch.searchsorted(index, host.constant(starts, index.device))))
 
 
 def nonfinite_once_encoded(payload: Payload, kept: Tensor, C: Compressor, starts: Tensor) -> int:
@@ -61,8 +61,8 @@ def nonfinite_once_encoded(payload: Payload, kept: Tensor, C: Compressor, starts
     """
     if isinstance(C, ByTensor):
         for run, part in C.parts(payload):
-            own = run.compressor, run.spans.starts
-            if (broken := nonfinite_once_encoded(part, kept[run.entries], *own)) >= 0:
+            run_settings = run.compressor, run.spans.starts
+            if (broken := nonfinite_once_encoded(part, kept[run.entries], *run_settings)) >= 0:
                 return run.first + broken
         return -1
     sent = payload.values
@@ -114,5 +114,5 @@ def _json(reason: dict[str, object]) -> bytes:
     return json.dumps(reason, ensure_ascii=False).encode("utf-8", "replace")
 
 
-def _short(text: str, most: int) -> str:
-    return text if len(text) <= most else f"{text[: most - 3]}..."
+def _short(text: str, max_length: int) -> str:
+    return text if len(text) <= max_length else f"{text[: max_length - 3]}..."

@@ -109,13 +109,13 @@ def gather_updates(
         bound: as in `Gather`.
     """
     inbox = Inbox(Codec(ctx, ctx.N))
-    frame, own = inbox.codec.message(u)
-    if own is not None:
+    frame, sent_update = inbox.codec.message(u)
+    if sent_update is not None:
         # The other ranks decode this worker's message to the same bits.
-        inbox.updates[ctx.rank] = own
+        inbox.updates[ctx.rank] = sent_update
     frames = yield from collective(frame, ctx.rank, ctx.N, max_update_bytes(ctx), inbox.read_early)
     inbox.read(dict(enumerate(unseal_updates(frames, ctx))))
-    outcome = inbox.outcome(u, own, bound)
+    outcome = inbox.outcome(u, sent_update, bound)
     if bound is not None:
         yield from noted(outcome.results[0].weights)
     return outcome
@@ -168,12 +168,12 @@ class Inbox:
         norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
         return shares_of(norms, bound)
 
-    def outcome(self, u: Pending, own: Update | None, bound: Bound | None) -> Outcome:
+    def outcome(self, u: Pending, sent_update: Update | None, bound: Bound | None) -> Outcome:
         """Returns the round's outcome for a worker, once all updates are known to be valid.
 
         Args:
             u: this worker's pending update.
-            own: this worker's sent update, if it is among the updates.
+            sent_update: this worker's sent update, if it is among the updates.
             bound: as in `Gather`.
 
         Raises:
@@ -181,8 +181,8 @@ class Inbox:
             NonFiniteError: finite updates sum to an infinity.
         """
         result = self.mean(self.shares(bound))
-        share = result.weights[result.updates.index(own)] if own and result.weights else 1.0
-        return Outcome(u, [replace(result, sent=own, share=kept_share(share))], self.codec.ctx)
+        share = result.weights[result.updates.index(sent_update)] if sent_update and result.weights else 1.0
+        return Outcome(u, [replace(result, sent=sent_update, share=kept_share(share))], self.codec.ctx)
 
     def mean(self, shares: Sequence[float] = ()) -> Result:
         """Returns the mean of all updates in rank order; see `checked_mean`."""

@@ -92,16 +92,16 @@ class Gossip(Mixing):
         direction = sums.sent if self.mixing == "before" else sums.mixed
         after = repair.after(sums.missed, sums.others is not None, sums.pleas)
         p_after = torch.sub(p, sums.sent, out=host.like(p)).add_(sums.mixed)
-        n, short = repair.rounds, None
+        n, shortfall = repair.rounds, None
         if sums.others is not None:
             replica = repair.replica
             row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
             mixed = sums.others + replica * row[ctx.rank] - sums.mixed
-            # Since the message was lost, p has lacked `short`, which also affected s. So this
+            # Since the message was lost, p has lacked `shortfall`, which also affected s. So this
             # worker has sent too little in each round. It sends the total in the next round, which
             # restores the correct mean.
-            short = replica - sums.sent - mixed - p_after
-            after["owed"] = short * (n + self.correction * n * (n - 1) / 2)
+            shortfall = replica - sums.sent - mixed - p_after
+            after["owed"] = shortfall * (n + self.correction * n * (n - 1) / 2)
             p_after = replica - sums.sent - mixed
             direction = sums.sent if self.mixing == "before" else anchor - mixed
         if s is None:
@@ -115,6 +115,6 @@ class Gossip(Mixing):
             yield from propagate_abort(lost, ctx, self.topology, replica=True)
             raise lost
         s_after = s + self.correction * p
-        if short is not None:
-            s_after = s_after + self.correction * n * short
+        if shortfall is not None:
+            s_after = s_after + self.correction * n * shortfall
         return direction, {"p": p_after, "s": s_after, **after}

@@ -119,7 +119,7 @@ class ByWeight(Counting):
 
 @dataclass(frozen=True, repr=False)
 class Staleness(Value):
-    """What the hub does with an update that was computed from an old model.
+    """The hub's policy for an update that was computed from an old model.
 
     An update's staleness is the number of other updates that the hub has applied since the model
     from which the update was computed.
@@ -326,16 +326,16 @@ class Hub(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         u = self.feedback.unsent(delta, state)
-        frame, own = Codec(ctx, 1).message(u)
-        post = Send(HUB, frame, max_update_bytes(ctx))
+        frame, sent_update = Codec(ctx, 1).message(u)
+        send = Send(HUB, frame, max_update_bytes(ctx))
         if kind_of(frame) == Kind.ALARM:
             # The hub logs the alarm, and continues without this worker.
-            yield from sendrecv((post,))
+            yield from sendrecv((send,))
             raise NonFiniteError(
                 [(ctx.rank, unseal_update(frame, ctx.rank, ctx)[1] or "")], ctx.round
             )
         max_bytes = max_anchor_bytes(ctx.spans.d)
-        frames = yield from sendrecv((post,), (Recv(HUB, max_bytes),))
+        frames = yield from sendrecv((send,), (Recv(HUB, max_bytes),))
         _, body = unseal(frames[0], ctx.address(HUB), Kind.ANCHOR)
         reader = ctx.reader(body, HUB)
         head = Head.read(reader)
@@ -345,7 +345,7 @@ class Hub(Exchange):
                 f"version {int(state['version'])}"
             )
         # A refused update stays entirely in the residual.
-        model = replace(self.model(anchor, head, reader, ctx), sent=own if head.taken else None)
+        model = replace(self.model(anchor, head, reader, ctx), sent=sent_update if head.taken else None)
         return Outcome(u, [model], ctx, {**state, "version": host.ints([head.version])})
 
     def model(self, anchor: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> Result:
@@ -365,16 +365,16 @@ class Hub(Exchange):
         if head.form in (Form.WHOLE, Form.VALUES):
             model = replace(model, start=read_values(reader, head.form, anchor))
         elif head.form is Form.RESIDUAL:
-            model = replace(model, updates=[self._what_it_lacks(reader, ctx)])
+            model = replace(model, updates=[self._read_difference(reader, ctx)])
         elif head.version - head.since > len(reader):
             reader.fail(f"{len(reader)} bytes cannot hold versions {head.since} to {head.version}")
         elif head.form is Form.STREAM:
-            frames = [self._stream_frame(v, len(versions), reader, ctx) for v in versions]
+            frames = [self._read_stream_frame(v, len(versions), reader, ctx) for v in versions]
             model = replace(model, updates=frames)
         else:
-            each = [self._repeated(len(versions), reader, ctx) for _ in versions]
-            updates, divisors = [update for update, _ in each], [by for _, by in each]
-            model = replace(model, updates=updates, weights=[-1.0] * len(each), divisors=divisors)
+            messages = [self._read_resent_update(len(versions), reader, ctx) for _ in versions]
+            updates, divisors = [update for update, _ in messages], [divisor for _, divisor in messages]
+            model = replace(model, updates=updates, weights=[-1.0] * len(messages), divisors=divisors)
         reader.end()
         try:
             Outcome.of(model, ctx).check()
@@ -382,7 +382,7 @@ class Hub(Exchange):
             reader.fail("the model after this reply would not be finite")
         return model
 
-    def _what_it_lacks(self, reader: Reader, ctx: RoundContext) -> Update:
+    def _read_difference(self, reader: Reader, ctx: RoundContext) -> Update:
         if not isinstance(self.downlink, PerWorker):
             reader.fail(
                 f"the reply is a residual of one worker, which downlink={self.downlink!r} does "
@@ -391,8 +391,8 @@ class Hub(Exchange):
         key = reply_key(ctx.key.seed, ctx.round, ctx.rank)
         return Codec(ctx.coded_by(self.downlink.compressor, key), 1).read(reader, key.rank)
 
-    def _stream_frame(self, version: int, held: int, reader: Reader, ctx: RoundContext) -> Update:
-        """Reads the stream frame that follows `version`; the reply contains `held` frames."""
+    def _read_stream_frame(self, version: int, count: int, reader: Reader, ctx: RoundContext) -> Update:
+        """Reads the stream frame that follows `version`; the reply contains `count` frames."""
         if not isinstance(self.downlink, Stream):
             reader.fail(
                 f"the reply is a stream for all workers, which downlink={self.downlink!r} "
@@ -400,27 +400,27 @@ class Hub(Exchange):
             )
         length = PIECE.unpack(reader.take(PIECE.size, "length"))[0]
         piece = Reader(reader.take(length, "frame of the stream"), reader.where)
-        at = ctx.coded_by(self.downlink.compressor, stream_key(ctx.key.seed, version))
-        update = Codec(at, held).read(piece, SHARED)
+        stream_ctx = ctx.coded_by(self.downlink.compressor, stream_key(ctx.key.seed, version))
+        update = Codec(stream_ctx, count).read(piece, SHARED)
         piece.end()
         return update
 
-    def _repeated(self, held: int, reader: Reader, ctx: RoundContext) -> tuple[Update, float]:
-        """Reads another worker's update and its divisor; the reply contains `held` updates."""
+    def _read_resent_update(self, count: int, reader: Reader, ctx: RoundContext) -> tuple[Update, float]:
+        """Reads another worker's update and its divisor; the reply contains `count` updates."""
         if not isinstance(self.downlink, Exact) or self.outer != Average():
             reader.fail(f"the reply repeats other workers' messages, which {self!r} does not do")
         divisor, length = ENTRY.unpack(reader.take(ENTRY.size, "divisor and length"))
         if not host.float_(divisor) > 0:
             reader.fail(f"an update that is divided by {divisor} is not finite")
         frame = reader.take(length, "message")
-        at = address_of(frame)
-        message, theirs = _opened(frame, Address(ctx.run, at.round, at.rank), ctx)
-        update = Codec(theirs, held).read(message, at.rank)
+        address = address_of(frame)
+        message, sender_ctx = _open_message(frame, Address(ctx.run, address.round, address.rank), ctx)
+        update = Codec(sender_ctx, count).read(message, address.rank)
         message.end()
         return update, divisor
 
 
-def _opened(frame: Bytes, address: Address, ctx: RoundContext) -> tuple[Reader, RoundContext]:
+def _open_message(frame: Bytes, address: Address, ctx: RoundContext) -> tuple[Reader, RoundContext]:
     """Returns a reader of a worker's message, and the context in which that worker made it."""
     _, body = unseal(frame, address, Kind.UPDATE)
     reader = Reader(body, f"frame from worker {address.rank}, update {address.round}")
@@ -443,10 +443,10 @@ def decoded(
     Raises:
         FrameError: the frame is not of that kind or address, or a value is not finite.
     """
-    reader, theirs = _opened(frame, address, ctx)
-    payload = unpack(reader, theirs.compressor, ctx.spans, theirs.key)
+    reader, sender_ctx = _open_message(frame, address, ctx)
+    payload = unpack(reader, sender_ctx.compressor, ctx.spans, sender_ctx.key)
     reader.end()
-    step = theirs.compressor.values(payload) / divisor
+    step = sender_ctx.compressor.values(payload) / divisor
     if not isfinite(largest(step)):
         reader.fail("an entry of the update is not finite")
     return payload.index, step

@@ -94,7 +94,7 @@ class OverGraph(Exchange, ABC):
 
     def traffic(self, at: TrafficContext) -> Traffic:
         round = 0 if self.topology.fixed else at.round
-        yield _meeting(self, replace(at, round=round))
+        yield _traffic_step(self, replace(at, round=round))
 
 
 @dataclass(frozen=True, repr=False)
@@ -197,61 +197,61 @@ def mix(
         FrameError: a neighbour's frame is broken. `abort_on_error` reports both to the others.
     """
     rank, row = ctx.rank, topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
-    plead = repair is not None and repair.pleads
-    own, frame, error = _own_message(v, ctx, silent, plead, v if beside is None else beside)
-    max_bytes, to_all = max_message_bytes(ctx, repair is not None), receivers_of(ctx, topology)
-    frames_to: dict[int, Bytes] = dict.fromkeys(to_all, frame)
+    requests_repair = repair is not None and repair.pleads
+    payload, frame, error = _encode_message(v, ctx, silent, requests_repair, v if beside is None else beside)
+    max_bytes, receivers = max_message_bytes(ctx, repair is not None), receivers_of(ctx, topology)
+    frames_to: dict[int, Bytes] = dict.fromkeys(receivers, frame)
     if repair is not None and error is None:
         frames_to |= repair.with_replica(frame, ctx)
-    sends = tuple(Send(to, frames_to[to], max_bytes) for to in rightwards(frames_to, rank, ctx.N))
+    sends = tuple(Send(receiver, frames_to[receiver], max_bytes) for receiver in rightwards(frames_to, rank, ctx.N))
     senders = leftwards((j for j in row if j != rank), rank, ctx.N)
     frames = yield from sendrecv(sends, tuple(Recv(j, max_bytes) for j in senders))
     if error is not None:
         raise error
-    return _fold(own, dict(zip(senders, frames, strict=True)), row, ctx, repair)
+    return _mix_received(payload, dict(zip(senders, frames, strict=True)), row, ctx, repair)
 
 
-def _fold(
-    own: Payload | None,
+def _mix_received(
+    local_payload: Payload | None,
     received: dict[int, Bytes],
     row: dict[int, float],
     ctx: RoundContext,
     repair: ReplicaRepair | None,
 ) -> NeighbourSum:
     C = ctx.compressor
-    mixed, missed, pleas, replicas = ctx.zeros(), [], [], {}
-    later: list[Reader] = []
+    mixed, missed, requesters, replicas = ctx.zeros(), [], [], {}
+    unchecked: list[Reader] = []
     for j, weight in row.items():
-        payload = own
+        payload = local_payload
         if j != ctx.rank:
             if not received[j]:
                 missed.append(weight)
                 continue
-            at = ctx.address(j)
+            address = ctx.address(j)
             if repair is not None and repair.has_replica(received[j]):
-                at = replace(at, part=REPAIR_PART)
-            kind, body = unseal(received[j], at, *WITH_PAYLOAD, Kind.SILENCE, Kind.REFUSAL)
+                address = replace(address, part=REPAIR_PART)
+            kind, body = unseal(received[j], address, *WITH_PAYLOAD, Kind.SILENCE, Kind.REFUSAL)
             reader = ctx.reader(body, j)
             if kind is Kind.REFUSAL:
                 raise decode_abort(reader, ctx.round)
-            if at.part == REPAIR_PART:
+            if address.part == REPAIR_PART:
                 replicas[j] = host.to_device(reader.floats(ctx.spans.d, "replica"), ctx.device)
             payload = None
             if kind in WITH_PAYLOAD:
                 payload = unpack(reader, C, ctx.spans, ctx.key_of(j), ctx.device)
-            reader.end(later)
+            reader.end(unchecked)
             if kind is Kind.REPAIR_REQUEST:
-                pleas.append(j)
+                requesters.append(j)
         if payload is not None:
             C.accumulate(mixed, payload, weight)
-    settle(later)
-    sent = ctx.zeros() if own is None else C.decompress(own)
-    others = None
+    settle(unchecked)
+    sent = ctx.zeros() if local_payload is None else C.decompress(local_payload)
+    replica_sum = None
     if repair is not None and repair.awaits and len(replicas) == len(received):
-        others = ctx.zeros()
+        replica_sum = ctx.zeros()
         for j, replica in replicas.items():
-            others += replica * row[j]
-    return NeighbourSum(sent, mixed, bool(missed), sum(missed), tuple(pleas), others)
+            replica_sum += replica * row[j]
+    return NeighbourSum(sent, mixed, bool(missed), sum(missed), tuple(requesters), replica_sum)
 
 
 def max_message_bytes(ctx: RoundContext, replica: bool = False) -> int:
@@ -291,38 +291,38 @@ def receivers_of(ctx: RoundContext, topology: Topology) -> tuple[int, ...]:
     return topology.listeners(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
 
 
-def _own_message(
-    v: Tensor, ctx: RoundContext, silent: bool, plead: bool, beside: Tensor
+def _encode_message(
+    v: Tensor, ctx: RoundContext, silent: bool, requests_repair: bool, beside: Tensor
 ) -> tuple[Payload | None, Bytes, NonFiniteError | None]:
-    look, starts = kernels.active(ctx.device).first_nonfinite, ctx.spans.starts
-    broken, own = max(look(one, starts) for one in (v, beside)), None
-    if broken < 0 and silent and not plead:
+    find_nonfinite, starts = kernels.active(ctx.device).first_nonfinite, ctx.spans.starts
+    broken, payload = max(find_nonfinite(vector, starts) for vector in (v, beside)), None
+    if broken < 0 and silent and not requests_repair:
         return None, ctx.seal(Kind.SILENCE, b""), None
     if broken < 0:
-        own = ctx.compressor.compress(v, ctx.key, ctx.spans)
-        broken = nonfinite_once_encoded(own, v, ctx.compressor, ctx.spans.starts)
-    if own is None or broken >= 0:
+        payload = ctx.compressor.compress(v, ctx.key, ctx.spans)
+        broken = nonfinite_once_encoded(payload, v, ctx.compressor, ctx.spans.starts)
+    if payload is None or broken >= 0:
         error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)
         return None, ctx.seal(Kind.REFUSAL, encode_abort(error)), error
-    kind = Kind.REPAIR_REQUEST if plead else Kind.UPDATE
-    return own, ctx.seal(kind, *in_pieces(own, ctx.compressor, ctx.rate)), None
+    kind = Kind.REPAIR_REQUEST if requests_repair else Kind.UPDATE
+    return payload, ctx.seal(kind, *in_pieces(payload, ctx.compressor, ctx.rate)), None
 
 
-def check_graph(topology: Topology, N: int, whose: str, differences: bool) -> None:
+def check_graph(topology: Topology, N: int, exchange_name: str, differences: bool) -> None:
     """Raises a ConfigError unless an exchange can run over the given graph.
 
     Args:
         topology: the graph.
         N: the number of workers.
-        whose: the name of the exchange.
+        exchange_name: the name of the exchange.
         differences: whether the exchange sends differences to replicas that all neighbours keep.
     """
     if differences and not topology.fixed:
         raise ConfigError(
-            f"{whose} sends differences, so every neighbour must receive each of them, but the "
-            f"neighbours in {topology!r} change from round to round. Use EdgeGossip (replicas per "
-            "edge), DPSGD (whole models), or a graph that stays the same: RingGraph, Torus, "
-            "Hypercube, Exponential, Complete"
+            f"{exchange_name} sends differences, so every neighbour must receive each of them, "
+            f"but the neighbours in {topology!r} change from round to round. Use EdgeGossip "
+            "(replicas per edge), DPSGD (whole models), or a graph that stays the same: RingGraph, "
+            "Torus, Hypercube, Exponential, Complete"
         )
     _check(topology, N, differences)
 
@@ -333,20 +333,20 @@ def _check(topology: Topology, N: int, symmetric: bool) -> None:
     topology.check(N, symmetric)
 
 
-def check_accurate(compressor: Compressor, spans: Spans, whose: str) -> None:
+def check_accurate(compressor: Compressor, spans: Spans, exchange_name: str) -> None:
     """Raises a ConfigError if the compressor is biased or too noisy for use without feedback."""
-    such_as = "QSGD(bits=8, norm='max', scale='none', bucket=1024)"
+    example = "QSGD(bits=8, norm='max', scale='none', bucket=1024)"
     if compressor.biased:
         raise ConfigError(
-            f"{whose}: {compressor!r} is biased, and without feedback training converges to a "
-            f"wrong point without any warning. Use an unbiased compressor ({such_as}), or Choco, "
-            "which takes any contraction"
+            f"{exchange_name}: {compressor!r} is biased, and without feedback training converges "
+            f"to a wrong point without any warning. Use an unbiased compressor ({example}), or "
+            "Choco, which takes any contraction"
         )
     if compressor.contraction(spans) <= 0:
         raise ConfigError(
-            f"{whose}: on these tensors {compressor!r} may add more noise than the values "
-            "themselves have, so the errors of the neighbours' replicas would grow without "
-            f"bound. Use {such_as}, or Choco"
+            f"{exchange_name}: on these tensors {compressor!r} may add more noise than the "
+            "values themselves have, so the errors of the neighbours' replicas would grow without "
+            f"bound. Use {example}, or Choco"
         )
 
 
@@ -399,16 +399,16 @@ class ReplicaRepair:
         """Returns whether a neighbour's frame also contains that neighbour's replica."""
         return self.awaits and part_of(frame) == REPAIR_PART
 
-    def after(self, missed: bool, mended: bool, pleas: tuple[int, ...]) -> ExchangeState:
+    def after(self, missed: bool, repaired: bool, pleas: tuple[int, ...]) -> ExchangeState:
         """Returns the entries of the exchange's state that describe the next round's repair.
 
         Args:
             missed: whether a message of this round was lost.
-            mended: whether the requested replicas arrived.
+            repaired: whether the requested replicas arrived.
             pleas: the neighbours that requested a repair in this round.
         """
-        lasts = missed or (self.rounds > 0 and not mended)
-        rounds = self.rounds + 1 if lasts else 0
+        is_unrepaired = missed or (self.rounds > 0 and not repaired)
+        rounds = self.rounds + 1 if is_unrepaired else 0
         asked = {"asked": host.ints(list(pleas))} if pleas else {}
         return {"missed": host.ints([rounds]), **asked}
 
@@ -437,9 +437,9 @@ def agreed_step(u: Tensor, sent: Tensor, ctx: RoundContext) -> CommCoroutine[Exc
         last = ctx.thinned[0].settled
         sent = last.decompress(last.compress(u, ctx.key, ctx.spans))
     square = float(u.double().square().sum())
-    left = float((u.double() - sent.double()).square().sum())
-    own = 1 - left / square if square > 0 else float("nan")
-    mean = yield from agreed_mean(own, ctx)
+    error_square = float((u.double() - sent.double()).square().sum())
+    contraction = 1 - error_square / square if square > 0 else float("nan")
+    mean = yield from agreed_mean(contraction, ctx)
     return {} if math.isnan(mean) else {"gamma": host.float_(min(1.0, max(1e-6, SAFETY * mean)))}
 
 
@@ -495,33 +495,33 @@ def propagate_abort(
         replica: whether messages may hold a replica, too: see `max_message_bytes`.
     """
     # Only this worker knows of a broken frame, since its message in this round was an ordinary one.
-    known, first = {ctx.rank}, ctx.round + 1
+    informed, first = {ctx.rank}, ctx.round + 1
     if isinstance(reason, NonFiniteError):
-        known, first = {rank for rank, _ in reason.found}, reason.round
+        informed, first = {rank for rank, _ in reason.found}, reason.round
     sends: list[Send] = []
     max_bytes, stopped = max_message_bytes(ctx, replica), set[int]()
     for round in range(first, ctx.round + 1 + ABORT_ROUNDS):
-        there = replace(ctx, round=round)
+        round_ctx = replace(ctx, round=round)
         if round == ctx.round:
-            stopped = known - {ctx.rank}
+            stopped = informed - {ctx.rank}
         if round > ctx.round:
-            frame = there.seal(Kind.REFUSAL, encode_abort(reason))
+            frame = round_ctx.seal(Kind.REFUSAL, encode_abort(reason))
             sends += (
-                Send(to, frame, max_bytes)
-                for to in receivers_of(there, topology)
-                if to not in known
+                Send(receiver, frame, max_bytes)
+                for receiver in receivers_of(round_ctx, topology)
+                if receiver not in informed
             )
-        known = known.union(*(receivers_of(replace(there, rank=i), topology) for i in known))
-        if round >= ctx.round and len(known) == ctx.N:
+        informed = informed.union(*(receivers_of(replace(round_ctx, rank=i), topology) for i in informed))
+        if round >= ctx.round and len(informed) == ctx.N:
             break
     yield CommStep(tuple(sends), departed=tuple(stopped))
 
 
 @lru_cache(maxsize=1 << 14)
-def _meeting(exchange: OverGraph, at: TrafficContext) -> CommStep:
+def _traffic_step(exchange: OverGraph, at: TrafficContext) -> CommStep:
     graph, sent = exchange.topology, Sized(at.sizes.whole)
     where = at.rank, at.N, at.round, at.seed
-    to_all = rightwards(graph.listeners(*where), at.rank, at.N)
-    sends = tuple(Send(to, sent, len(sent)) for to in to_all)
+    receivers = rightwards(graph.listeners(*where), at.rank, at.N)
+    sends = tuple(Send(receiver, sent, len(sent)) for receiver in receivers)
     senders = leftwards(graph.neighbours(*where), at.rank, at.N)
     return CommStep(sends, tuple(Recv(j, len(sent)) for j in senders))

@@ -106,14 +106,14 @@ class Result:
     @property
     def is_plain(self) -> bool:
         """Whether the mean is the plain mean of the updates, and the residual is u - sent."""
-        alike = not (self.weights or self.divisors or self.start)
-        return alike and len(self.addends) == self.times == self.share == 1
+        is_unweighted = not (self.weights or self.divisors or self.start)
+        return is_unweighted and len(self.addends) == self.times == self.share == 1
 
     @cached_property
     def all(self) -> list[Update | Resharded]:
         """The distinct updates in `updates`, `sent` and `addends`."""
-        named = (*self.updates, self.sent, *self.addends)
-        return list(dict.fromkeys(update for update in named if update is not None))
+        referenced = (*self.updates, self.sent, *self.addends)
+        return list(dict.fromkeys(update for update in referenced if update is not None))
 
 
 @dataclass(frozen=True, eq=False)
@@ -149,8 +149,8 @@ class Tile:
         """The elements that this worker has sent within the tile."""
         if self.result.sent is not None:
             return self.entries[self.result.sent]
-        none = host.ints([]).to(self.ctx.device)
-        return Entries(host.empty(0, device=self.ctx.device), none)
+        no_index = host.ints([]).to(self.ctx.device)
+        return Entries(host.empty(0, device=self.ctx.device), no_index)
 
     def total(self, out: Tensor | None = None) -> Tensor:
         """Returns the sum of the tile's updates, float32, in `out` or in a new vector."""
@@ -174,22 +174,22 @@ class Tile:
 
     def update_residual(self, u: Pending) -> None:
         """Overwrites the tile's part of the residual, if any; `u` covers the whole model."""
-        result, own = self.result, u.piece(self.low, self.high)
-        if own.residual is None:
+        result, piece = self.result, u.piece(self.low, self.high)
+        if piece.residual is None:
             return
         if len(result.addends) == result.times == 1:
-            own.keep_unsent(self.sent)
+            piece.keep_unsent(self.sent)
         else:
-            add, mine = kernels.active(self.ctx.device).add_entries, Entries(own.vector())
-            own.residual.zero_()
+            add, pending_entries = kernels.active(self.ctx.device).add_entries, Entries(piece.vector())
+            piece.residual.zero_()
             for addend in result.addends:
-                add(own.residual, mine if addend is None else self.entries[addend], 1.0)
-            add(own.residual, self.sent, -float(result.times))
+                add(piece.residual, pending_entries if addend is None else self.entries[addend], 1.0)
+            add(piece.residual, self.sent, -float(result.times))
         if result.share != 1:
-            own.residual.mul_(host.float_(result.share))
+            piece.residual.mul_(host.float_(result.share))
         if u.residual is not None and u.is_halved:
             key = self.ctx.key.of_part(RESIDUAL_PART)
-            u.residual[self.low : self.high] = rounded(own.residual, key, self.low)
+            u.residual[self.low : self.high] = rounded(piece.residual, key, self.low)
 
 
 @dataclass(frozen=True, eq=False)
@@ -231,14 +231,14 @@ class Outcome:
                 values take memory, so tiles of sparse updates can be longer.
         """
         ctx = self.ctx
-        most = max(LEAST_TILE, ctx.spans.d // TILES)
+        max_elements = max(LEAST_TILE, ctx.spans.d // TILES)
         if ctx.device != host.CPU:
             # Without a fused kernel, each tile takes many launches; larger tiles save them for a
             # few megabytes.
-            least = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
-            most = max(least, ctx.spans.d // TILES * 4)
+            min_elements = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
+            max_elements = max(min_elements, ctx.spans.d // TILES * 4)
         for result in self.results:
-            cuts = _cuts(result, ctx.spans, most, summed or not result.is_plain)
+            cuts = _cuts(result, ctx.spans, max_elements, summed or not result.is_plain)
             decoding = [update.entries(cuts) for update in result.all]
             for low, high in pairwise(cuts):
                 entries = dict(zip(result.all, map(next, decoding), strict=True))
@@ -265,11 +265,11 @@ class Outcome:
             FrameError: validation on the device found a broken body.
             NonFiniteError: finite updates sum to an infinity.
         """
-        limits = [limit for result in self.results for limit in _limits(result)]
+        limits = [limit for result in self.results for limit in _magnitude_bounds(result)]
         measured = settle(unchecked, *(n for n in limits if isinstance(n, Tensor)))
-        most = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
+        upper_bound = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
         # Use half of the float32 maximum, since rounding may increase the sum at each addition.
-        if most < host.LARGEST / 2:
+        if upper_bound < host.LARGEST / 2:
             return
         for tile in self.tiles():
             spans, table = tile.spans, kernels.active(self.ctx.device)
@@ -307,7 +307,7 @@ def divisor(N: int, v: Tensor) -> Tensor:
     return v.new_full((), N)
 
 
-def _limits(result: Result) -> Iterator[float | Tensor]:
+def _magnitude_bounds(result: Result) -> Iterator[float | Tensor]:
     """Yields numbers whose sum is at least the largest magnitude of a result's sum.
 
     Most of these bounds follow from the scales. The others are measured, and are yielded as tensors
@@ -316,20 +316,20 @@ def _limits(result: Result) -> Iterator[float | Tensor]:
     if result.start is not None and result.updates:
         yield from _measured(result.start.values[:])
     for n, update in enumerate(result.updates):
-        for own, part in _payloads(update):
-            known = largest(part, own)
-            by = result.divisors[n] if result.divisors else 1.0
-            for limit in [known] if known < host.LARGEST else _measured(own.values(part)):
-                yield limit / by
+        for compressor, part in _payloads(update):
+            scale_bound = largest(part, compressor)
+            update_divisor = result.divisors[n] if result.divisors else 1.0
+            for limit in [scale_bound] if scale_bound < host.LARGEST else _measured(compressor.values(part)):
+                yield limit / update_divisor
 
 
 def _payloads(update: Update | Resharded) -> Iterator[tuple[Compressor, Payload]]:
     """Yields (compressor, payload) for each part of an update that has a single compressor."""
-    for each in update.parts.values() if isinstance(update, Resharded) else [update]:
-        if isinstance(C := each.compressor, ByTensor):
-            yield from ((run.compressor, part) for run, part in C.parts(each.payload))
+    for part_update in update.parts.values() if isinstance(update, Resharded) else [update]:
+        if isinstance(C := part_update.compressor, ByTensor):
+            yield from ((run.compressor, part) for run, part in C.parts(part_update.payload))
         else:
-            yield C, each.payload
+            yield C, part_update.payload
 
 
 def _measured(values: Tensor) -> list[Tensor]:
@@ -337,19 +337,19 @@ def _measured(values: Tensor) -> list[Tensor]:
     return [torch.stack(torch.aminmax(values)).abs().max().view(1)] if len(values) else []
 
 
-def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
+def _cuts(result: Result, spans: Spans, max_elements: int, summed: bool) -> list[int]:
     """Returns the start offsets of a result's tiles, followed by its length, relative to `low`."""
     slices = [part for update in result.all for part in update.slices]
     borders = sorted({0, result.high - result.low, *(part.low for part in slices)})
     if not summed:
         kept = sum(update.kept for update in result.all)
-        most = most * max(1, 2 * borders[-1] // max(kept, 1))
+        max_elements = max_elements * max(1, 2 * borders[-1] // max(kept, 1))
     else:
-        most = most * 2 // max(2, min(8, len(result.all)))
+        max_elements = max_elements * 2 // max(2, min(8, len(result.all)))
     cuts = [result.low]
     for border in borders[1:]:
-        while (end := result.low + border) - cuts[-1] > most:
-            cuts.append(_cut_before(cuts[-1], cuts[-1] + most, spans))
+        while (end := result.low + border) - cuts[-1] > max_elements:
+            cuts.append(_cut_before(cuts[-1], cuts[-1] + max_elements, spans))
         cuts.append(end)
     return [cut - result.low for cut in cuts]
 

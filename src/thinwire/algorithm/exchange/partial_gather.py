@@ -85,37 +85,37 @@ class GatherListed(Gather):
     def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
         assert self.ranks is not None
         ranks, ctx = self.ranks, self.ranks.context(ctx)
-        most, listed = max_update_bytes(ctx), _Listed(ctx, ranks.sharding, self.held or self.N)
-        frame, own = yield from ranks.together(partial(self._encode, u, ctx))
+        max_bytes, listed = max_update_bytes(ctx), _Listed(ctx, ranks.sharding, self.held or self.N)
+        frame, sent_update = yield from ranks.together(partial(self._encode, u, ctx))
         if self.posts:
-            yield from sendrecv((Send(ALL_OTHERS, frame, most),))
+            yield from sendrecv((Send(ALL_OTHERS, frame, max_bytes),))
         # An empty frame means that the worker is not on the list.
-        frames = yield from sendrecv(recvs=tuple(Recv(rank, most) for rank in range(self.N)))
-        there = {rank: each for rank, each in enumerate(frames) if each}
+        frames = yield from sendrecv(recvs=tuple(Recv(rank, max_bytes) for rank in range(self.N)))
+        listed_frames = {rank: received for rank, received in enumerate(frames) if received}
         # After a restart, the listed frame may be an older frame from before the restart.
-        own = own if bytes(frames[ctx.rank]) == bytes(frame) else None
+        sent_update = sent_update if bytes(frames[ctx.rank]) == bytes(frame) else None
         shares: tuple[float, ...] = ()
         if self.bound is not None:
-            norms = yield from ranks.together(lambda: listed.read(there, own).norms())
-            shares = _shares(there, (yield from ranks.collect(norms)), self.bound)
+            norms = yield from ranks.together(lambda: listed.read(listed_frames, sent_update).norms())
+            shares = _shares(listed_frames, (yield from ranks.collect(norms)), self.bound)
         weights = shares or self.weights()
-        result = yield from ranks.together(lambda: listed.read(there, own).mean(weights))
-        by_rank = dict(zip(there, shares, strict=False))
+        result = yield from ranks.together(lambda: listed.read(listed_frames, sent_update).mean(weights))
+        by_rank = dict(zip(listed_frames, shares, strict=False))
         if shares:
             yield from noted([by_rank.get(rank, 1.0) for rank in range(self.N)])
-        share = kept_share(by_rank.get(ctx.rank, 1.0)) if own else 1.0
-        return Outcome(u, [replace(result, sent=own, share=share)], ctx)
+        share = kept_share(by_rank.get(ctx.rank, 1.0)) if sent_update else 1.0
+        return Outcome(u, [replace(result, sent=sent_update, share=share)], ctx)
 
     def _encode(self, u: Pending, ctx: RoundContext) -> tuple[Bytes, Update | None]:
         # A worker with a NaN raises the error alone, and the others continue without it.
         if not self.posts:
-            if (place := u.first_nonfinite(ctx.spans)) >= 0:
-                raise NonFiniteError([(ctx.rank, tensor_name(ctx, place))], ctx.round)
+            if (tensor := u.first_nonfinite(ctx.spans)) >= 0:
+                raise NonFiniteError([(ctx.rank, tensor_name(ctx, tensor))], ctx.round)
             return b"", None
-        frame, own = Codec(ctx, self.held or self.N).message(u)
+        frame, sent_update = Codec(ctx, self.held or self.N).message(u)
         if (broken := unseal_update(frame, ctx.rank, ctx)[1]) is not None:
             raise NonFiniteError([(ctx.rank, broken)], ctx.round)
-        return frame, own
+        return frame, sent_update
 
 
 def outcome_of_listed(
@@ -156,24 +156,24 @@ class _Listed:
         self._parts: dict[tuple[int, int], Update] = {}
         self._unchecked: list[Reader] = []
 
-    def read(self, frames: Mapping[int, Bytes], own: Update | None = None) -> _Listed:
-        """Reads the frames not yet read; `own` is the already decoded update of this rank."""
+    def read(self, frames: Mapping[int, Bytes], sent_update: Update | None = None) -> _Listed:
+        """Reads the frames not yet read; `sent_update` is this rank's, already decoded."""
         ctx, sharding, shard = self._ctx, self._sharding, self._ctx.key.shard
-        if own is not None:
-            self._updates[ctx.rank] = self._parts[ctx.rank, shard] = own
+        if sent_update is not None:
+            self._updates[ctx.rank] = self._parts[ctx.rank, shard] = sent_update
         for rank in sorted(frames.keys() - self._updates.keys()):
             sent = UpdateParts.read(frames[rank], ctx.address(rank), sharding.whole)
-            theirs, bodies = sent.sharding, sent.needed_by(sharding, shard).bodies
-            parts = {n: self._part(body, rank, n, theirs) for n, body in bodies.items()}
+            sender_sharding, bodies = sent.sharding, sent.needed_by(sharding, shard).bodies
+            parts = {n: self._part(body, rank, n, sender_sharding) for n, body in bodies.items()}
             self._parts |= {(rank, n): part for n, part in parts.items()}
-            if [theirs.boxes[n] for n in parts] == [sharding.boxes[shard]]:
+            if [sender_sharding.boxes[n] for n in parts] == [sharding.boxes[shard]]:
                 (self._updates[rank],) = parts.values()
             else:
-                self._updates[rank] = Resharded(parts, theirs, sharding, shard, ctx.device)
+                self._updates[rank] = Resharded(parts, sender_sharding, sharding, shard, ctx.device)
         return self
 
-    def _part(self, body: Bytes, rank: int, number: int, theirs: Sharding) -> Update:
-        ctx, spans = self._ctx, theirs.spans(number)
+    def _part(self, body: Bytes, rank: int, number: int, sender_sharding: Sharding) -> Update:
+        ctx, spans = self._ctx, sender_sharding.spans(number)
         # The memory budget follows the size of this rank's shard, even if the part is larger.
         held = self._N * max(1, spans.d // max(1, ctx.spans.d))
         slices = slices_of(ctx.compressor, spans, slice_bytes(ctx.spans.d, ctx.device), self._N)
@@ -187,7 +187,7 @@ class _Listed:
         # Computing norms decodes the values, so first wait for the device to validate the bodies.
         settle(self._unchecked)
         self._unchecked, C = [], self._ctx.compressor
-        return [(*at, norm_of(part.payload, C)) for at, part in self._parts.items()]
+        return [(*rank_and_part, norm_of(part.payload, C)) for rank_and_part, part in self._parts.items()]
 
     def mean(self, weights: Sequence[float]) -> Result:
         """Returns the mean of the updates, once they are known to be valid."""
@@ -195,9 +195,9 @@ class _Listed:
         return checked_mean(updates, weights, self._ctx, self._unchecked)
 
 
-def _shares(listed: Iterable[int], found: Iterable[Norms], bound: Bound) -> tuple[float, ...]:
+def _shares(listed: Iterable[int], norms_by_rank: Iterable[Norms], bound: Bound) -> tuple[float, ...]:
     """Returns each listed update's weight, given the norms that each rank has computed."""
-    norms = {(rank, part): norm for each in found for rank, part, norm in each}
+    norms = {(rank, part): norm for rank_norms in norms_by_rank for rank, part, norm in rank_norms}
     # Sum exactly, since workers that are sharded differently see the parts in a different order.
     squares = (math.fsum(n * n for (r, _), n in norms.items() if r == rank) for rank in listed)
     return shares_of(list(map(math.sqrt, squares)), bound)

@@ -110,51 +110,51 @@ def cut(ctx: RoundContext, pipeline: int) -> list[list[Piece]]:
         spans, key = ctx.spans.piece(low, high), ctx.key.of_part(part)
         return Piece(replace(ctx, spans=spans, part=part, key=key), low, high)
 
-    return [[piece(*at) for at in places(ctx.spans.d, ctx.N, g, pipeline)] for g in range(ctx.N)]
+    return [[piece(*extent) for extent in places(ctx.spans.d, ctx.N, g, pipeline)] for g in range(ctx.N)]
 
 
 def places(d: int, N: int, segment: int, pipeline: int) -> Iterator[tuple[int, int, int]]:
     """Yields (part, low, high) of each piece of a segment, as `cut` makes them."""
     low, high = segment * d // N, (segment + 1) * d // N
     longest = (d + N - 1) // N
-    most = max(1, min((longest + pipeline - 1) // pipeline, FREE_PARTS // N))
-    for number in range(most):
-        a, b = (low + (high - low) * n // most for n in (number, number + 1))
-        yield segment * most + number, a, b
+    count = max(1, min((longest + pipeline - 1) // pipeline, FREE_PARTS // N))
+    for number in range(count):
+        a, b = (low + (high - low) * n // count for n in (number, number + 1))
+        yield segment * count + number, a, b
 
 
 def place(d: int, N: int, part: int, pipeline: int) -> tuple[int, int]:
     """Returns (low, high) of the piece with the given part number."""
-    each = len(list(places(d, N, 0, pipeline)))
-    _, low, high = list(places(d, N, part // each, pipeline))[part % each]
+    per_segment = len(list(places(d, N, 0, pipeline)))
+    _, low, high = list(places(d, N, part // per_segment, pipeline))[part % per_segment]
     return low, high
 
 
-def is_heavy(most_bytes: int, d: int) -> bool:
+def is_heavy(max_bytes: int, d: int) -> bool:
     """Returns whether a transport should free the frames of d elements once they are sent.
 
     Freeing costs a short wait, which is not worthwhile below half a byte per element.
     """
-    return most_bytes >= LARGE and 2 * most_bytes > d
+    return max_bytes >= LARGE and 2 * max_bytes > d
 
 
 class RecvQueue:
     """All receives of a round, in order, so that each step can announce the upcoming receives.
 
     Args:
-        all: the receives, in the order in which the round waits for them.
+        recvs: the receives, in the order in which the round waits for them.
         far: whether the link has high latency, in which case each step announces more receives.
     """
 
-    def __init__(self, all: Iterable[Recv], far: bool = False) -> None:
-        self._left, self._ahead = deque(all), FAR_AHEAD if far else AHEAD
+    def __init__(self, recvs: Iterable[Recv], far: bool = False) -> None:
+        self._remaining, self._ahead = deque(recvs), FAR_AHEAD if far else AHEAD
 
     def sendrecv(
         self, count: int = 0, sends: tuple[Send, ...] = (), flush: bool = False
     ) -> CommCoroutine[list[Bytes]]:
         """Yields a step with these sends and the next `count` receives; returns their frames."""
-        now = tuple(self._left.popleft() for _ in range(count))
-        frames = yield CommStep(sends, now, tuple(islice(self._left, self._ahead)), flush=flush)
+        now = tuple(self._remaining.popleft() for _ in range(count))
+        frames = yield CommStep(sends, now, tuple(islice(self._remaining, self._ahead)), flush=flush)
         assert isinstance(frames, list)
         return frames
 
@@ -164,20 +164,21 @@ class PieceCoder:
 
     Args:
         ctx: the round's context.
-        own: this worker's pending update.
+        u: this worker's pending update.
     """
 
-    def __init__(self, ctx: RoundContext, own: Pending) -> None:
+    def __init__(self, ctx: RoundContext, u: Pending) -> None:
         self._ctx = ctx
-        self._own: Pending | None = own
-        self._found: set[tuple[int, str]] = set()
-        self._frame: FrameError | None = None
+        self._unchecked_update: Pending | None = u
+        self._nonfinite: set[tuple[int, str]] = set()
+        self._frame_error: FrameError | None = None
         self._changed = ctx.changed
 
     def look(self) -> None:
         """Records any NaN or infinity in this worker's own vector; only the first call checks."""
-        if self._own is not None:
-            broken, self._own = self._own.first_nonfinite(self._ctx.spans), None
+        if self._unchecked_update is not None:
+            broken = self._unchecked_update.first_nonfinite(self._ctx.spans)
+            self._unchecked_update = None
             self._note(broken, self._ctx, self._ctx.rank)
 
     @property
@@ -185,11 +186,11 @@ class PieceCoder:
         """The error that all ranks raise, or None."""
         if self._changed:
             return ModelChanged(self._ctx.round)
-        if self._found:
+        if self._nonfinite:
             # If a worker's own values are not finite, the sum is not either: name only the worker.
-            own = sorted(f for f in self._found if f[0] != ALL_RANKS)
-            return NonFiniteError(own or sorted(self._found), self._ctx.round)
-        return self._frame
+            by_worker = sorted(f for f in self._nonfinite if f[0] != ALL_RANKS)
+            return NonFiniteError(by_worker or sorted(self._nonfinite), self._ctx.round)
+        return self._frame_error
 
     def decode(self, frame: Bytes, piece: Piece, sender: int) -> list[Update]:
         """Returns a list with the frame's update, or [] for a broken frame or an error frame."""
@@ -216,10 +217,10 @@ class PieceCoder:
         ctx = piece.ctx
         if self.error is not None:
             self._note(z.first_nonfinite(ctx.spans), ctx, ALL_RANKS)
-        elif isinstance(made := piece.codec.encode(z), int):
-            self._note(made, ctx, ALL_RANKS)
+        elif isinstance(encoded := piece.codec.encode(z), int):
+            self._note(encoded, ctx, ALL_RANKS)
         else:
-            return ctx.seal(piece.kind, *made[0]), made[1]
+            return ctx.seal(piece.kind, *encoded[0]), encoded[1]
         self.look()
         assert self.error is not None
         return ctx.seal(Kind.REFUSAL, encode_abort(self.error)), None
@@ -262,14 +263,14 @@ class PieceCoder:
         if isinstance(reported, ModelChanged):
             self._changed = True
         elif isinstance(reported, NonFiniteError):
-            self._found.update(reported.found)
+            self._nonfinite.update(reported.found)
         else:
-            self._frame = self._frame or reported
+            self._frame_error = self._frame_error or reported
         return None
 
     def _note(self, broken: int, ctx: RoundContext, rank: int) -> None:
         if broken >= 0:
-            self._found.add((rank, tensor_name(ctx, broken)))
+            self._nonfinite.add((rank, tensor_name(ctx, broken)))
 
 
 def _bits(reader: Reader, n: int, device: torch.device) -> Tensor:

@@ -133,8 +133,8 @@ class Ring(Streaming):
         return spans.piece(*place(spans.d, N, part, self.pipeline))
 
     def notes(self, compressor: Compressor) -> list[str]:
-        form, why = self.choose(compressor)
-        return [f"Ring uses form={form!r}: {why}"]
+        form, reason = self.choose(compressor)
+        return [f"Ring uses form={form!r}: {reason}"]
 
     def traffic(self, at: TrafficContext) -> Traffic:
         form, _ = self.choose(at.sizes.compressor)
@@ -160,7 +160,7 @@ def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outc
         ctx: the round's context.
         pipeline: the maximum number of elements per piece.
     """
-    N, r, keeps = ctx.N, ctx.rank, u.residual is not None
+    N, r, has_residual = ctx.N, ctx.rank, u.residual is not None
     right, left = (r + 1) % N, (r - 1) % N
     pieces, recvs = ring_schedule(ctx, pipeline)
     coder = PieceCoder(ctx, u)
@@ -178,7 +178,7 @@ def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outc
             else:
                 z = Pending(piece.sum(addends, u)) if hop else piece.of(u)
                 frame, v = coder.encode(z, piece)
-            if keeps:
+            if has_residual:
                 sent[piece.ctx.part] = v, addends
             if N > 1:
                 yield from recvs.sendrecv(0, (Send(right, frame, piece.max_bytes),))
@@ -200,10 +200,10 @@ def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outc
 
 
 def ring_schedule(ctx: RoundContext, pipeline: int) -> tuple[list[list[Piece]], RecvQueue]:
-    """Returns the pieces of each segment, and the receives from the left in two laps of a ring.
+    """Returns the pieces of each segment, and the receives from the left for two laps of a ring.
 
-    In the first lap segments are summed on their way, each rank beginning with its own; in the
-    second each rank receives the finished sums.
+    In the first lap, each rank adds to the segments that pass it, beginning with its own segment.
+    In the second lap, each rank receives the finished sums.
     """
     pieces = cut(ctx, pipeline)
     left, hops = (ctx.rank - 1) % ctx.N, [*range(1, ctx.N), *range(ctx.N - 1)]

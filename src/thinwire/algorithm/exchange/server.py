@@ -134,14 +134,14 @@ class Server(Exchange):
     def traffic(self, at: TrafficContext) -> Traffic:
         root, N = self.root, at.N
         downlink = self._downlink_in(at.turn)
-        counts = 0 if self.bound is None else SHARE * N
-        sent, reply = Sized(at.sizes.whole), Sized(at.sizes.reply(downlink, N) + counts)
-        post = Send(root, sent, len(sent))
+        share_bytes = 0 if self.bound is None else SHARE * N
+        sent, reply = Sized(at.sizes.whole), Sized(at.sizes.reply(downlink, N) + share_bytes)
+        send = Send(root, sent, len(sent))
         if at.rank != root:
-            yield from sendrecv((post,))
+            yield from sendrecv((send,))
             yield from receive(CommStep(recvs=(Recv(root, len(reply)),)), at)
             return
-        yield from receive(CommStep((post,), tuple(Recv(rank, len(sent)) for rank in range(N))), at)
+        yield from receive(CommStep((send,), tuple(Recv(rank, len(sent)) for rank in range(N))), at)
         yield from sendrecv(
             tuple(Send(rank, reply, len(reply)) for rank in range(N) if rank != root)
         )
@@ -150,23 +150,23 @@ class Server(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         u, inbox = self.feedback.unsent(delta, state), Inbox(Codec(ctx, ctx.N))
-        frame, own = inbox.codec.message(u)
+        frame, sent_update = inbox.codec.message(u)
         downlink = self._downlink_in(ctx.turn)
-        up, down = max_update_bytes(ctx), max_reply_bytes(downlink, ctx)
+        max_up, max_down = max_update_bytes(ctx), max_reply_bytes(downlink, ctx)
         if self.bound is not None:
-            down += SHARE * ctx.N
-        post = Send(self.root, frame, up)
+            max_down += SHARE * ctx.N
+        send = Send(self.root, frame, max_up)
         if ctx.rank == self.root:
-            frames = yield from sendrecv((post,), tuple(Recv(rank, up) for rank in range(ctx.N)))
+            frames = yield from sendrecv((send,), tuple(Recv(rank, max_up) for rank in range(ctx.N)))
             reply, answer = self._answer(frames, inbox, state)
-            others = (rank for rank in range(ctx.N) if rank != self.root)
-            yield from sendrecv(tuple(Send(rank, reply, down) for rank in others))
+            workers = (rank for rank in range(ctx.N) if rank != self.root)
+            yield from sendrecv(tuple(Send(rank, reply, max_down) for rank in workers))
             if isinstance(answer, ThinwireError):
                 raise answer
             mean, state, shares = answer
         else:
-            yield from sendrecv((post,))
-            frames = yield from sendrecv(recvs=(Recv(self.root, down),))
+            yield from sendrecv((send,))
+            frames = yield from sendrecv(recvs=(Recv(self.root, max_down),))
             kind, body = unseal(frames[0], ctx.address(self.root), Kind.REPLY, Kind.REFUSAL)
             reader = ctx.reader(body, self.root)
             if kind is Kind.REFUSAL:
@@ -176,7 +176,7 @@ class Server(Exchange):
         if shares:
             yield from noted(shares)
             mean = replace(mean, share=kept_share(shares[ctx.rank]))
-        return Outcome(u, [replace(mean, sent=own)], ctx, state)
+        return Outcome(u, [replace(mean, sent=sent_update)], ctx, state)
 
     def _read_shares(self, reader: Reader, ctx: RoundContext) -> tuple[float, ...]:
         """Reads each update's share from the start of a reply; empty without a bound."""
@@ -214,8 +214,8 @@ class Server(Exchange):
             return ctx.seal(Kind.REFUSAL, body), decode_abort(
                 ctx.reader(body, self.root), ctx.round
             )
-        counts = as_bytes(host.floats(shares))
-        return ctx.seal(Kind.REPLY, counts, body), (mean, state, shares)
+        share_bytes = as_bytes(host.floats(shares))
+        return ctx.seal(Kind.REPLY, share_bytes, body), (mean, state, shares)
 
 
 def max_reply_bytes(downlink: Compressor | None, ctx: RoundContext) -> int:
@@ -255,14 +255,14 @@ def encode_compressed(
         NonFiniteError: v or w holds a NaN or an infinity.
     """
     v = direction.add_(down)
-    made = _downlink_codec(downlink, ctx).encode(Pending(v))
-    if isinstance(made, int):
-        raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, made))], ctx.round)
-    body = b"".join((bytes([Form.COMPRESSED]), *made[0]))
-    w = Result(0, ctx.spans.d, [made[1]])
+    encoded = _downlink_codec(downlink, ctx).encode(Pending(v))
+    if isinstance(encoded, int):
+        raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, encoded))], ctx.round)
+    body = b"".join((bytes([Form.COMPRESSED]), *encoded[0]))
+    w = Result(0, ctx.spans.d, [encoded[1]])
     # Use a new vector, since unquantized values in w may be views of v.
-    rest, _ = Outcome.of(replace(w, start=Exactly(v), weights=[-1.0]), ctx).vectors()
-    return body, w, rest
+    new_down, _ = Outcome.of(replace(w, start=Exactly(v), weights=[-1.0]), ctx).vectors()
+    return body, w, new_down
 
 
 def read_reply(

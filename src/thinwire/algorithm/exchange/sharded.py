@@ -75,8 +75,8 @@ class Sharded(Streaming):
         return _denser(compressor, self.back)
 
     def check(self, compressor: Compressor, spans: Spans) -> None:
-        if (why := why_not_sharded(compressor)) is not None:
-            raise ConfigError(f"Sharded: {why}. Use Auto(), or TopK(density=...) by tensor")
+        if (reason := why_not_sharded(compressor)) is not None:
+            raise ConfigError(f"Sharded: {reason}. Use Auto(), or TopK(density=...) by tensor")
         check_feedback(self.feedback, compressor, spans, "Sharded")
         for round in (compressor.changes[0], compressor.changes[-1]):
             back = self.way_back(compressor.in_round(round))
@@ -109,24 +109,24 @@ def compressors_in(C: Compressor) -> list[Compressor]:
 def why_not_sharded(compressor: Compressor) -> str | None:
     """Returns why a compressor would behave differently on parts of tensors, or None."""
     for C in compressors_in(compressor):
-        first = C.sparsifier
+        sparsifier = C.sparsifier
         if C.rescales:
             return (
-                f"{C!r} rescales the entries that it keeps, and would do so again on the way back"
+                f"{C!r} rescales the entries that it keeps, and would rescale their mean again"
             )
-        if first.drops and first.density is None:
-            return f"{C!r} keeps a number of entries, which would count for each part of a tensor"
-        if first.scope == "global" or (C.quantizer.scales and C.quantizer.scope == "global"):
-            return f"{C!r} looks at the whole model at once, which no owner of a part sees"
+        if sparsifier.drops and sparsifier.density is None:
+            return f"{C!r} keeps a number of entries, k, which would apply to each part of a tensor"
+        if sparsifier.scope == "global" or (C.quantizer.scales and C.quantizer.scope == "global"):
+            return f"{C!r} needs the whole model at once, but each rank averages only a part"
     return None
 
 
 @lru_cache(maxsize=1024)
 def _denser(C: Compressor, times: float) -> Compressor:
     if isinstance(C, ByTensor):
-        return ByTensor(tuple((name, _denser(own, times)) for name, own in dict(C.rules).items()))
+        return ByTensor(tuple((name, _denser(rule, times)) for name, rule in dict(C.rules).items()))
     if (density := C.sparsifier.density) is None:
         return C
     denser = times * density if times * density <= ALL_FROM or times == 1 else 1.0
-    first = replace(C.sparsifier, density=denser)  # type: ignore[call-arg]
-    return first >> C.quantizer if isinstance(C, Chain) else first
+    sparsifier = replace(C.sparsifier, density=denser)  # type: ignore[call-arg]
+    return sparsifier >> C.quantizer if isinstance(C, Chain) else sparsifier

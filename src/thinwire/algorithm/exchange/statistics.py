@@ -43,7 +43,7 @@ OWNERS = 16
 """The maximum number of ranks that own layers. Each owner exchanges two frames with every rank."""
 
 
-def mean_of_layers(each: Sequence[Layers]) -> Layers:
+def mean_of_layers(layers_by_rank: Sequence[Layers]) -> Layers:
     """Returns each layer's mean over the ranks that sent it; the mean of equal values is exact.
 
     Example:
@@ -51,7 +51,7 @@ def mean_of_layers(each: Sequence[Layers]) -> Layers:
         {0: tensor([0.5000])}
     """
     means = {}
-    for number, sent in _by_layer(each).items():
+    for number, sent in _by_layer(layers_by_rank).items():
         total = sent[0].double()
         for values in sent[1:]:
             total += values
@@ -59,10 +59,10 @@ def mean_of_layers(each: Sequence[Layers]) -> Layers:
     return means
 
 
-def median_of_layers(each: Sequence[Layers]) -> Layers:
+def median_of_layers(layers_by_rank: Sequence[Layers]) -> Layers:
     """Returns each layer's element-wise median over its senders, which no single rank controls."""
     medians = {}
-    for number, sent in _by_layer(each).items():
+    for number, sent in _by_layer(layers_by_rank).items():
         ordered = torch.stack(sent).double().sort(dim=0, stable=True).values
         medians[number] = ((ordered[(len(sent) - 1) // 2] + ordered[len(sent) // 2]) / 2).float()
     return medians
@@ -73,19 +73,19 @@ def rule_of(exchange: object) -> Rule:
     return mean_of_layers if getattr(exchange, "bound", None) is None else median_of_layers
 
 
-def _by_layer(each: Sequence[Layers]) -> dict[int, list[torch.Tensor]]:
-    numbers = sorted({number for layers in each for number in layers})
-    return {number: [layers[number] for layers in each if number in layers] for number in numbers}
+def _by_layer(layers_by_rank: Sequence[Layers]) -> dict[int, list[torch.Tensor]]:
+    numbers = sorted({number for layers in layers_by_rank for number in layers})
+    return {number: [layers[number] for layers in layers_by_rank if number in layers] for number in numbers}
 
 
 def agree_beside(
-    exchange: CommCoroutine[R], own: Layers, sizes: Sequence[int], rule: Rule, ctx: RoundContext
+    exchange: CommCoroutine[R], local_layers: Layers, sizes: Sequence[int], rule: Rule, ctx: RoundContext
 ) -> CommCoroutine[tuple[R, Layers]]:
     """Runs an exchange; returns its result, and the layers that the ranks agree on meanwhile.
 
     Args:
         exchange: the coroutine that all ranks run.
-        own: the layers that this rank sends.
+        local_layers: the layers that this rank sends.
         sizes: the number of elements in each layer of the model.
         rule: combines the ranks' layers into the result.
         ctx: the round's context.
@@ -94,41 +94,41 @@ def agree_beside(
         FrameError: a frame is broken.
     """
     ctx = replace(ctx, part=BUFFER_PART, device=host.CPU)
-    most = max(max_statistics_bytes(sizes), HEADER + ABORT_BODY)
-    others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
+    max_bytes = max(max_statistics_bytes(sizes), HEADER + ABORT_BODY)
+    peers = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
     frame: Bytes | None
     if ctx.N <= DIRECT:
-        senders, frame = ctx.N, _sealed(own, sizes, ctx)
+        senders, frame = ctx.N, _sealed(local_layers, sizes, ctx)
     else:
         senders = min(ctx.N, OWNERS, len(sizes))
-        frame = yield from _at_owners(own, sizes, senders, rule, most, ctx)
-    sends = () if frame is None else tuple(Send(other, frame, most) for other in others)
-    sources = [other for other in reversed(others) if other < senders]
+        frame = yield from _reduce_at_owners(local_layers, sizes, senders, rule, max_bytes, ctx)
+    sends = () if frame is None else tuple(Send(peer, frame, max_bytes) for peer in peers)
+    sources = [peer for peer in reversed(peers) if peer < senders]
     result, frames = yield from frames_beside(
-        exchange, sends, tuple(Recv(r, most) for r in sources)
+        exchange, sends, tuple(Recv(r, max_bytes) for r in sources)
     )
-    came = {**dict(zip(sources, frames, strict=True)), ctx.rank: frame or b""}
-    each = [_unsealed(came[rank], rank, sizes, ctx) for rank in range(senders)]
+    frames_by_rank = {**dict(zip(sources, frames, strict=True)), ctx.rank: frame or b""}
+    layers_by_rank = [_unsealed(frames_by_rank[rank], rank, sizes, ctx) for rank in range(senders)]
     # Each layer has one owner, so the rule changes nothing in what owners have sent.
-    return result, rule(each)
+    return result, rule(layers_by_rank)
 
 
-def _at_owners(
-    own: Layers, sizes: Sequence[int], owners: int, rule: Rule, most: int, ctx: RoundContext
+def _reduce_at_owners(
+    local_layers: Layers, sizes: Sequence[int], owners: int, rule: Rule, max_bytes: int, ctx: RoundContext
 ) -> CommCoroutine[Bytes | None]:
     """Sends each layer to its owner. Returns the frame of results on an owner, else None."""
-    owned = [{n: values for n, values in own.items() if n % owners == r} for r in range(owners)]
-    sends = tuple(Send(r, _sealed(layers, sizes, ctx), most) for r, layers in enumerate(owned))
-    recvs = tuple(Recv(rank, most) for rank in range(ctx.N)) if ctx.rank < owners else ()
+    owned = [{n: values for n, values in local_layers.items() if n % owners == r} for r in range(owners)]
+    sends = tuple(Send(r, _sealed(layers, sizes, ctx), max_bytes) for r, layers in enumerate(owned))
+    recvs = tuple(Recv(rank, max_bytes) for rank in range(ctx.N)) if ctx.rank < owners else ()
     frames = yield from sendrecv(sends, recvs)
     if not recvs:
         return None
     try:
-        each = [_unsealed(frame, rank, sizes, ctx) for rank, frame in enumerate(frames)]
+        layers_by_rank = [_unsealed(frame, rank, sizes, ctx) for rank, frame in enumerate(frames)]
     except FrameError as error:
         # The other ranks wait for this owner, and all ranks must drop the round.
         return ctx.seal(Kind.REFUSAL, encode_abort(error))
-    return _sealed(rule(each), sizes, ctx)
+    return _sealed(rule(layers_by_rank), sizes, ctx)
 
 
 def _sealed(layers: Layers, sizes: Sequence[int], ctx: RoundContext) -> bytes:

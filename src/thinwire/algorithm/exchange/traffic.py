@@ -104,8 +104,8 @@ class Sizes:
     def piece(self, low: int, high: int) -> int:
         """Returns the size in bytes of a frame with the elements low:high."""
         if isinstance(self.model, Spans):
-            return _frame(self.compressor, self.model.piece(low, high))
-        return _frame_of(self.compressor, high - low)
+            return _frame_bytes(self.compressor, self.model.piece(low, high))
+        return _frame_bytes_for_length(self.compressor, high - low)
 
     def max_bytes(self, low: int, high: int) -> int:
         """Returns the maximum frame size for low:high, which decides whether ranks use a ring."""
@@ -120,12 +120,12 @@ class Sizes:
         if downlink is not None:
             return 1 + Sizes(downlink, self.model).whole
         dense, bundle = 4 * self.d, N * (self.whole - HEADER)
-        kept = self._kept / max(1, self.d)
-        union = _union(1 - (1 - kept) ** N, self.d) if kept < 1 else dense
+        kept = self._kept_elements / max(1, self.d)
+        union = _sparse_bytes(1 - (1 - kept) ** N, self.d) if kept < 1 else dense
         return HEADER + 1 + min(dense, bundle, union)
 
     @property
-    def _kept(self) -> int:
+    def _kept_elements(self) -> int:
         d = min(self.d, TENSOR)
         model = self.model if isinstance(self.model, Spans) else Spans.of(d)
         kept = self.compressor.layout(model).kept
@@ -133,7 +133,7 @@ class Sizes:
 
 
 @lru_cache(maxsize=1 << 16)
-def _frame(compressor: Compressor, spans: Spans) -> int:
+def _frame_bytes(compressor: Compressor, spans: Spans) -> int:
     if compressor.exact:
         # An alarm that replaces a message is not counted: it stops the run.
         return HEADER + compressor.nbytes(spans)
@@ -143,17 +143,17 @@ def _frame(compressor: Compressor, spans: Spans) -> int:
 
 
 @lru_cache(maxsize=1 << 16)
-def _frame_of(compressor: Compressor, n: int) -> int:
+def _frame_bytes_for_length(compressor: Compressor, n: int) -> int:
     if n <= TENSOR:
-        return _frame(compressor, Spans.of(n))
+        return _frame_bytes(compressor, Spans.of(n))
     rest = n % TENSOR
-    one, two = (_frame(compressor, _tensors(k, 0)) for k in (1, 2))
-    first = _frame(compressor, _tensors(1, rest)) if rest else one
-    return first + (n // TENSOR - 1) * (two - one)
+    one_tensor, two_tensors = (_frame_bytes(compressor, _tensors(k, 0)) for k in (1, 2))
+    first = _frame_bytes(compressor, _tensors(1, rest)) if rest else one_tensor
+    return first + (n // TENSOR - 1) * (two_tensors - one_tensor)
 
 
 @lru_cache(maxsize=256)
-def _union(density: float, d: int) -> int:
+def _sparse_bytes(density: float, d: int) -> int:
     """Returns the size in bytes of a sparse float32 encoding of d elements at this density."""
     sample = min(d, LARGEST)
     words = kernels.active().words(sample, Key(1).words)

@@ -110,11 +110,11 @@ def two_phase(
         pipeline: the maximum number of elements per piece.
         back: the compressor C' for the means; None to use the updates' compressor and frame kind.
     """
-    N, r, keeps = ctx.N, ctx.rank, u.residual is not None
+    N, r, has_residual = ctx.N, ctx.rank, u.residual is not None
     coder, up = PieceCoder(ctx, u), cut(ctx, pipeline)
-    down = up if back is None else [[piece.as_mean(back) for piece in own] for own in up]
-    most_up, most_down = ([[p.max_bytes for p in own] for own in each] for each in (up, down))
-    order = Schedule.of(r, ctx.spans.d, most_up, most_down, ctx.far)
+    down = up if back is None else [[piece.as_mean(back) for piece in segment] for segment in up]
+    max_up, max_down = ([[p.max_bytes for p in segment] for segment in segments] for segments in (up, down))
+    order = Schedule.of(r, ctx.spans.d, max_up, max_down, ctx.far)
     throttled = order.ahead < len(up[r])
     recvs = RecvQueue(
         (
@@ -133,7 +133,7 @@ def two_phase(
     def to_owner(owner: int, j: int) -> Send:
         piece = up[owner][j]
         frame, update = coder.encode(piece.of(u), piece)
-        sent[owner, j] = update if keeps else None
+        sent[owner, j] = update if has_residual else None
         return Send(owner, frame, piece.max_bytes)
 
     def mean(j: int) -> tuple[Send, ...]:
@@ -142,9 +142,9 @@ def two_phase(
         t = piece.sum(addends, u)
         frame, w = coder.encode_mean(t.div_(divisor(N, t)), piece)
         if w is not None:
-            kept = (w, addends, N) if keeps else ()
-            results[r, j] = Result(piece.low, piece.high, [w], 1, *kept)
-        return tuple(Send(to, frame, piece.max_bytes) for to in order.told)
+            residual_terms = (w, addends, N) if has_residual else ()
+            results[r, j] = Result(piece.low, piece.high, [w], 1, *residual_terms)
+        return tuple(Send(target, frame, piece.max_bytes) for target in order.told)
 
     yield from recvs.sendrecv(0)
     for owner, j in order.outgoing[: order.ahead]:
@@ -162,46 +162,46 @@ def two_phase(
     # computed yet.
     flush = not ctx.far and is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
     for j in range(last + 1):
-        posts = means[j] if j < len(means) else mean(j)
-        if posts:
-            yield from recvs.sendrecv(0, posts, flush=flush and not j)
+        sends = means[j] if j < len(means) else mean(j)
+        if sends:
+            yield from recvs.sendrecv(0, sends, flush=flush and not j)
     for owner, j in order.means:
         piece, (frame,) = down[owner][j], (yield from recvs.sendrecv(1))
-        if (to := order.forward_to(owner)) is not None:
-            yield from recvs.sendrecv(0, (Send(to, frame, piece.max_bytes, forwarded=True),))
+        if (target := order.forward_to(owner)) is not None:
+            yield from recvs.sendrecv(0, (Send(target, frame, piece.max_bytes, forwarded=True),))
         w = coder.decode(frame, piece, owner)
         results[owner, j] = Result(piece.low, piece.high, w, 1, sent[owner, j])
     coder.end()
-    return Outcome(u, [results[at] for at in sorted(results)], ctx)
+    return Outcome(u, [results[key] for key in sorted(results)], ctx)
 
 
 def two_phase_traffic(at: TrafficContext, pipeline: int, back: Sizes | None = None) -> Traffic:
     """Returns the traffic of `two_phase`; `back` has the sizes of the means, if they differ."""
-    N, r, both = at.N, at.rank, (at.sizes, back or at.sizes)
-    up, down = (_cuts(sizes, N, pipeline) for sizes in both)
-    most_up, most_down = (_cuts(sizes, N, pipeline, most=True) for sizes in both)
-    order = Schedule.of(r, at.sizes.d, most_up, most_down, at.far)
+    N, r, phase_sizes = at.N, at.rank, (at.sizes, back or at.sizes)
+    up, down = (_piece_sizes(sizes, N, pipeline) for sizes in phase_sizes)
+    max_up, max_down = (_piece_sizes(sizes, N, pipeline, maximum=True) for sizes in phase_sizes)
+    order = Schedule.of(r, at.sizes.d, max_up, max_down, at.far)
 
-    def post(to: int, n: int) -> Send:
-        return Send(to, Sized(n), n)
+    def sized_send(target: int, n: int) -> Send:
+        return Send(target, Sized(n), n)
 
     yield from sendrecv()
     for owner, j in order.outgoing[: order.ahead]:
-        yield from sendrecv((post(owner, up[owner][j]),))
+        yield from sendrecv((sized_send(owner, up[owner][j]),))
     for (rank, j), after in zip_longest(order.incoming, order.outgoing[order.ahead :]):
         yield from receive(CommStep(recvs=(Recv(rank, up[r][j]),)), at)
         if after is not None:
-            yield from sendrecv((post(after[0], up[after[0]][after[1]]),))
+            yield from sendrecv((sized_send(after[0], up[after[0]][after[1]]),))
     for n in down[r] if order.told else ():
-        yield from sendrecv(tuple(post(to, n) for to in order.told))
+        yield from sendrecv(tuple(sized_send(target, n) for target in order.told))
     for owner, j in order.means:
         yield from receive(CommStep(recvs=(Recv(order.source(owner), down[owner][j]),)), at)
-        if (to := order.forward_to(owner)) is not None:
-            yield from sendrecv((post(to, down[owner][j]),))
+        if (target := order.forward_to(owner)) is not None:
+            yield from sendrecv((sized_send(target, down[owner][j]),))
 
 
 @lru_cache(maxsize=256)
-def _cuts(sizes: Sizes, N: int, pipeline: int, most: bool = False) -> Bounds:
-    """Returns the size in bytes of each segment's pieces; with `most`, their maximum size."""
-    size = sizes.max_bytes if most else sizes.piece
+def _piece_sizes(sizes: Sizes, N: int, pipeline: int, maximum: bool = False) -> Bounds:
+    """Returns the size in bytes of each segment's pieces; with `maximum`, their maximum size."""
+    size = sizes.max_bytes if maximum else sizes.piece
     return tuple(tuple(size(a, b) for _, a, b in places(sizes.d, N, g, pipeline)) for g in range(N))

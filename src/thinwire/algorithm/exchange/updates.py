@@ -45,17 +45,17 @@ class Codec:
     def slices(self, vectors: bool = False) -> tuple[tuple[Slice, ...], ...]:
         """Returns the slices of each run of tensors with one compressor; see `slices_of`."""
         ctx = self.ctx
-        most = slice_bytes(ctx.spans.d, ctx.device, vectors) if self.sliced else None
-        return slices_of(ctx.compressor, ctx.spans, most, self.held, vectors)
+        max_bytes = slice_bytes(ctx.spans.d, ctx.device, vectors) if self.sliced else None
+        return slices_of(ctx.compressor, ctx.spans, max_bytes, self.held, vectors)
 
     def message(self, u: Pending) -> tuple[Bytes, Update | None]:
         """Returns the frame and update for C(u), or an ALARM or CHANGED frame and None."""
         if self.ctx.changed:
             return self.ctx.seal(Kind.CHANGED), None
-        made = self.encode(u)
-        if isinstance(made, int):
-            return self.ctx.seal(Kind.ALARM, made.to_bytes(NONFINITE_BODY, "little")), None
-        body, update = made
+        encoded = self.encode(u)
+        if isinstance(encoded, int):
+            return self.ctx.seal(Kind.ALARM, encoded.to_bytes(NONFINITE_BODY, "little")), None
+        body, update = encoded
         return self.ctx.seal(Kind.UPDATE, *body), update
 
     def encode(self, u: Pending) -> tuple[list[Bytes], Update] | int:
@@ -65,17 +65,17 @@ class Codec:
         kept: list[tuple[Slice, Places]] = []
         for parts in self.slices(u.takes_memory):
             at_once = len(parts) == 1 and not parts[0].is_dense
-            made = (self._at_once if at_once else self._in_slices)(u, parts, body, kept)
-            if isinstance(made, int):
-                return made
-            runs.append(made)
+            encoded = (self._at_once if at_once else self._in_slices)(u, parts, body, kept)
+            if isinstance(encoded, int):
+                return encoded
+            runs.append(encoded)
         return body, Update.of(ctx.compressor, ctx.spans, ctx.key, ctx.device, runs, kept)
 
     def read(self, reader: Reader, rank: int) -> Update:
         """Reads the update of `rank` from the reader's current position; see `read_update`."""
         ctx = self.ctx
-        what = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
-        return read_update(reader, *what, self.slices(), self.held)
+        settings = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
+        return read_update(reader, *settings, self.slices(), self.held)
 
     def _at_once(
         self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],
@@ -160,5 +160,5 @@ def _checked_payload(
 
 def _first_nonfinite(values: Tensor, part: Slice) -> int:
     """Returns the index of the slice's first tensor with a non-finite kept value, or -1."""
-    own = values[len(values) - part.layout.kept :]
-    return kernels.active(values.device).first_nonfinite(own, part.kept_starts)
+    unpadded = values[len(values) - part.layout.kept :]
+    return kernels.active(values.device).first_nonfinite(unpadded, part.kept_starts)
