@@ -1,11 +1,12 @@
-"""Lowers the step size of a tensor that swings back and forth, and raises it again when it travels.
+"""Lowers the step size of a tensor that oscillates, and raises it again when it moves steadily.
 
     c         = the smallest cosine between this round's move of the anchor and its earlier moves
     step size = min(full step size, step size exp(RATE c))
 
-A step size helps while a tensor is far from its optimum, and successive moves agree. Near the
-optimum it only amplifies noise, or overshoots; either way later moves undo earlier ones, and c is
-negative. Momentum and late rounds make slow swings, so the earlier moves are averaged at four ages.
+The anchor is the global model. A large step size helps while a tensor is far from its optimum, and
+successive moves agree. Near the optimum it only amplifies noise, or overshoots; either way later
+moves undo earlier ones, and c is negative. Momentum and overlapped rounds cause slow oscillations,
+so the earlier moves are averaged over four time scales.
 
 The constants were chosen on small regressions and a small GPT, with other seeds than the suite's.
 """
@@ -19,30 +20,30 @@ import numpy as np
 from thinwire.algorithm.default_method.sample import TINY, PerTensor, Sample, Values
 
 WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
-"""Each average follows the one before it at this rate: they are 4, 7, 14 and 29 rounds old."""
+"""The rates of four chained moving averages, whose mean ages are 4, 7, 14 and 29 rounds."""
 MARGINS = (0.035, 0.065, 0.085, 0.085)
-"""Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
-run, too."""
+"""Added to the cosines with these averages. Weight decay and the noise of compression undo old
+moves in a healthy run, too."""
 DOWN = 3.0
 UP = 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05
-"""Below a step size of 1, it falls at this share of the rate: after a single overshoot, a tensor
-must still be able to come back."""
+"""A step size below 1 falls at only this fraction of the rate, since a tensor must be able to
+recover after a single overshoot."""
 PULL = 0.1
-"""Below a step size of 1, c gets this times -ln(step size) added: mere noise must not stop a
+"""Below a step size of 1, PULL * -ln(step size) is added to c, so that mere noise cannot stop a
 tensor."""
 LOWEST = 0.01
 
 
 @dataclass(frozen=True, eq=False)
 class Damping:
-    """What a worker remembers of the anchor's moves. All workers see the same moves.
+    """The damping state: a history of the anchor's moves, which is the same on all workers.
 
     Args:
         factors: the factor on each tensor's full step size, at most 1.
         values: the sample of the anchor after the last round.
-        earlier: (4, entries), the averages of its earlier moves, each of which had the norm 1.
+        earlier: (4, elements), the moving averages of earlier moves, each normalized per tensor.
 
     Example:
         >>> from thinwire.base.flat import Spans
@@ -70,18 +71,18 @@ class Damping:
 
         Args:
             values: the sample of the new anchor.
-            sample: its layout.
+            sample: the layout of `values`.
             full: each tensor's step size without the damping.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
         moved = norms > TINY
         move *= sample.spread(moved / (norms + TINY))
-        lengths = np.sqrt([sample.unit_dots(each, each) for each in self.earlier])
-        cosines = np.array([sample.unit_dots(each, move) for each in self.earlier]) / (
+        lengths = np.sqrt([sample.unit_dots(average, average) for average in self.earlier])
+        cosines = np.array([sample.unit_dots(average, move) for average in self.earlier]) / (
             lengths + TINY
         )
-        # The cosine of n entries is uncertain by 1 / sqrt(n).
+        # The cosine of n elements has a standard error of 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)

@@ -1,11 +1,11 @@
-"""Tells a run that diverges from one that learns, by the size and the moves of the agreed weights.
+"""Detects a diverging run from the size and the movement of the global model's weights.
 
-Sound weights may grow a thousandfold from their start, or jump to a far optimum. So size alone says
-little, and these three count as divergence:
+Healthy weights may grow a thousandfold from their start, or jump to a distant optimum. So size
+alone says little, and these three patterns count as divergence:
 
-    growth      a tensor doubles three times, and no more slowly each time
-    swings      its entries keep changing by about as much as they are large
-    explosion   it is a thousand times too large, in a model of several layers
+    growth      a tensor's size doubles three times, and the doublings do not slow down
+    swings      a tensor's elements keep changing by about their own magnitude
+    explosion   a tensor is a thousand times too large, in a model of several layers
 """
 
 from __future__ import annotations
@@ -19,21 +19,23 @@ from numpy.typing import NDArray
 from thinwire.algorithm.default_method.sample import FEWEST, PerTensor, Sample, Values
 
 EVERY = 5
-"""Rounds of a tensor from one check to the next; odd, so that a swing in every round shows."""
+"""The number of a tensor's rounds between checks. It is odd, to reveal a swing in every round."""
 LARGE, LARGE_ALONE = 0.2, 2.0
-"""Doublings count from this size on. Single scales and biases are often larger, and erratic."""
+"""The size from which doublings count, and the same for tensors with few elements. Single scales
+and biases are often larger, and erratic."""
 SMALL = 0.02
-"""Weights count as at least so large, even if they are all zero."""
+"""The lower bound of the weights' typical size, which matters if they are all zero."""
 WILD, IN_A_ROW, STEPS = 0.7, 4, 100
-"""A swing is `WILD` times the weights' size. Beyond `STEPS` local steps between two checks the
-limit rises: with time, weight decay replaces sound weights, too."""
+"""A swing is a move of over `WILD` times the weights' size; `IN_A_ROW` swings are divergence. The
+limit rises if checks are over `STEPS` local steps apart, since over time weight decay replaces
+healthy weights, too."""
 EXPLODED = 1000
-"""No layer of a deep model survives growth to so many times the size where doublings begin."""
+"""No layer of a deep model survives growth to this multiple of the size where doublings begin."""
 NEVER = -1.0
 
 
 class Finding(NamedTuple):
-    """The number of a tensor that diverges, and in words what it does."""
+    """The index of a diverging tensor, and a description of its behavior."""
 
     tensor: int
     what: str
@@ -41,15 +43,15 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Trend:
-    """What the checks have seen of each tensor. A size is the root mean square of its entries.
+    """The history of each tensor's size, which is the root mean square of its elements.
 
     Args:
         values: the sample of the anchor at the last check.
         checked: the round of that check.
-        first: the sizes at the start.
-        level: the most doublings that each has reached.
-        doubled: (4, T), the rounds at which it passed its last four whole levels.
-        swings: the checks in a row at which it had swung.
+        first: each tensor's initial size.
+        level: the largest number of doublings that each tensor has reached.
+        doubled: (4, T), the rounds in which each tensor passed its last four integer levels.
+        swings: the number of consecutive checks at which each tensor had swung.
     """
 
     values: Values
@@ -62,9 +64,9 @@ class Trend:
     @staticmethod
     def at(values: Values, sample: Sample) -> Trend:
         """Returns the trend of a run that starts from this sample of the anchor."""
-        none = np.zeros(len(sample.counts))
-        doubled = np.full((4, len(none)), NEVER)
-        return Trend(values, none + NEVER, sample.rms(values), none - 1, doubled, none)
+        zeros = np.zeros(len(sample.counts))
+        doubled = np.full((4, len(zeros)), NEVER)
+        return Trend(values, zeros + NEVER, sample.rms(values), zeros - 1, doubled, zeros)
 
     def after(
         self, values: Values, sample: Sample, round: int, steps: int
@@ -73,29 +75,29 @@ class Trend:
 
         Args:
             values: the sample of the anchor.
-            sample: its layout.
-            round: the rounds that each tensor has had.
-            steps: about how many local steps a round has.
+            sample: the layout of `values`.
+            round: the number of rounds that each tensor has completed.
+            steps: the approximate number of local steps per round.
         """
         size, move = sample.rms(values), sample.rms(values - self.values)
-        many = sample.sizes >= min(FEWEST, sample.sizes.max())
-        base = np.maximum(2 * self.first, np.where(many, LARGE, LARGE_ALONE))
+        has_many_elements = sample.sizes >= min(FEWEST, sample.sizes.max())
+        base = np.maximum(2 * self.first, np.where(has_many_elements, LARGE, LARGE_ALONE))
         level = np.maximum(self.level, np.log2((size / base).clip(min=0.5)))
         doubled, grows = self._doublings(level, round)
-        usual = max(SMALL, float(np.sqrt(np.average(size**2, weights=sample.sizes + 1))))
+        typical_size = max(SMALL, float(np.sqrt(np.average(size**2, weights=sample.sizes + 1))))
         limit = WILD * max(1.0, EVERY * steps / STEPS) ** 0.5
-        wild = many & (move > limit * np.maximum(size, self.first).clip(min=usual))
-        # Weights that shrink back after a blow-up move much, too.
-        swings = (self.swings + 1) * (wild & (2 * size > sample.rms(self.values)))
+        has_swung = has_many_elements & (move > limit * np.maximum(size, self.first).clip(min=typical_size))
+        # Weights that shrink back after a blow-up also make large moves, so they are excluded.
+        swings = (self.swings + 1) * (has_swung & (2 * size > sample.rms(self.values)))
         if len(size) > 2:
-            grows |= many & (size > EXPLODED * base)
+            grows |= has_many_elements & (size > EXPLODED * base)
         else:
-            # A weight and a bias alone take the size of their targets, and may do so in one jump.
+            # A lone weight and bias grow to the size of their targets, possibly in one jump.
             grows &= self.level > 1
         trend = Trend(values, np.full(len(size), float(round)), self.first, level, doubled, swings)
-        if not (found := grows | (swings >= IN_A_ROW)).any():
+        if not (diverges := grows | (swings >= IN_A_ROW)).any():
             return trend, None
-        t = int(np.where(found, size / base, -1).argmax())
+        t = int(np.where(diverges, size / base, -1).argmax())
         if grows[t]:
             return trend, Finding(t, f"have grown from about {self.first[t]:.2g} to {size[t]:.2g}")
         return trend, Finding(t, f"are about {size[t]:.2g}, and keep swinging by {move[t]:.2g}")
@@ -109,7 +111,7 @@ class Trend:
             rounds = np.interp(passed, (self.level[t], level[t]), (self.checked[t], round))
             doubled[:, t] = np.append(doubled[:, t], rounds)[-4:]
             a, b, c = np.diff(doubled[:, t])
-            # Steady learning takes longer for each doubling. A slow first one belongs to an earlier
-            # phase, such as one with a lower rate.
+            # Steady learning takes longer for each doubling. A slow first doubling belongs to an
+            # earlier phase, such as one with a lower learning rate.
             grows[t] = doubled[0, t] != NEVER and c <= 1.25 * min(a, b + 1) and a <= 2 * c + 8
         return doubled, grows

@@ -1,9 +1,9 @@
-"""A worker trains ahead of the global model, towards what it has not sent yet.
+"""Lookahead: a worker trains ahead of the global model (the anchor), along its unsent update.
 
     local steps begin at    anchor - lookahead (residual + the update in flight)
 
-From the anchor itself it would learn again what waits in its residual, and overshoot once all that
-is sent.
+Starting from the anchor itself, the worker would relearn the progress that waits in its residual,
+and overshoot once all of it is sent.
 """
 
 from __future__ import annotations
@@ -24,5 +24,5 @@ def fractions(step_sizes: PerTensor) -> PerTensor:
         >>> fractions(np.array([1.0, 2.0, 4.0])).tolist()
         [0.5, 0.5, 0.25]
     """
-    # Never further than its own steps have gone: else workers would swing against each other.
+    # Never further than the worker's own steps have gone, or the workers would oscillate.
     return 1.0 / np.maximum(STABLE_STEP_SIZE, step_sizes)

@@ -1,29 +1,29 @@
-"""Finds a training loss that stays far above its own best, or above its first."""
+"""Detects a training loss that stays far above its best value, or above its initial value."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 WINDOW = 32
-"""Losses are compared as means of so many steps."""
+"""Losses are compared as means over windows of this many steps."""
 WINDOWS_IN_A_ROW = 4
 ABOVE_FIRST = 1.25
 ABOVE_BEST = 2.0
 MIN_LOST = 0.25
-"""The part of its fall that a loss must have lost again. Near zero, it doubles by chance."""
+"""The fraction of its improvement that a loss must have lost. Near zero, it doubles by chance."""
 
 
 @dataclass(frozen=True)
 class LossRise:
-    """What the windows so far have shown.
+    """A summary of the mean losses of all windows so far.
 
     Args:
-        first: the mean loss of the first window; None before its end.
-        best: the lowest mean.
-        latest: the last mean.
-        high: the windows in a row whose mean was too high.
+        first: the mean loss of the first window; None until that window ends.
+        best: the lowest mean loss of any window.
+        latest: the mean loss of the last window.
+        high: the number of consecutive windows whose mean was too high.
         total: the sum of all losses at the end of the last window.
-        steps: their number.
+        steps: the number of losses in that sum.
     """
 
     first: float | None = None
@@ -36,11 +36,11 @@ class LossRise:
     @property
     def is_found(self) -> bool:
         """Whether the loss has stayed too high."""
-        # A loss of either sign, as in reinforcement learning, is no distance from an optimum.
+        # A loss that can be negative, as in reinforcement learning, is no distance from an optimum.
         return self.high >= WINDOWS_IN_A_ROW and self.best > 0
 
     def after(self, total: float, steps: int) -> LossRise:
-        """Returns it after a step, given the sum of the losses of so many steps."""
+        """Returns the summary after a step; `total` is the sum of the losses of all `steps`."""
         if steps - self.steps < WINDOW:
             return self
         mean = (total - self.total) / (steps - self.steps)

@@ -1,4 +1,7 @@
-"""Tells hidden matrices, whose updates are orthogonalized, from all other tensors."""
+"""Identifies hidden matrices, whose updates are orthogonalized.
+
+A hidden matrix is a weight matrix that is neither an embedding nor narrow.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ MIN_SIDE = 32
 MAX_ASPECT_RATIO = 16
 """A matrix beyond either limit is narrow, as most adapters and heads are."""
 TILE = 1024
-"""Matrices are orthogonalized in tiles of at most so many rows, and four times as many columns."""
+"""Matrices are orthogonalized in tiles of at most this many rows, and 4 times as many columns."""
 
 
 @lru_cache(maxsize=16)
@@ -24,8 +27,8 @@ def hidden_in(
     """Returns for each tensor whether it is a hidden matrix, or a stack of them.
 
     Args:
-        spans: the tensors.
-        plain: patterns of the names of those that are not, such as embeddings.
+        spans: the tensors' names and shapes.
+        plain: name patterns of tensors that are not hidden matrices, such as embeddings.
         convolutions: the indices of convolution kernels.
     """
 
@@ -48,10 +51,10 @@ def is_stack(shape: tuple[int, ...], convolution: bool) -> bool:
 
 
 def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
-    """Returns views of at most `tile` by 4 `tile` entries of (..., r, c), the short side first."""
+    """Splits (..., r, c) into views of at most `tile` by 4 `tile` elements, short side first."""
     wide = matrices if matrices.shape[-2] <= matrices.shape[-1] else matrices.mT
-    down, across = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))
-    return [each for rows in wide.tensor_split(down, -2) for each in rows.tensor_split(across, -1)]
+    row_tiles, column_tiles = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))
+    return [view for rows in wide.tensor_split(row_tiles, -2) for view in rows.tensor_split(column_tiles, -1)]
 
 
 def is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:
@@ -62,7 +65,7 @@ def is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:
 
 def is_narrow(spans: Spans, t: int) -> bool:
     """Returns whether a matrix is too narrow to be orthogonalized."""
-    # A shard counts with the rows of the whole tensor.
+    # For a shard, count the rows of the whole tensor.
     columns = spans.sizes[t] // spans.shapes[t][0]
     rows = (spans.shares[t][2] if spans.shares else spans.sizes[t]) // columns
     return _are_narrow(rows, columns)

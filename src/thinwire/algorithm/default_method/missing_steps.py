@@ -1,14 +1,15 @@
 """Raises the step size of a run that takes fewer steps than its script would on one machine.
 
-Machines that share an epoch take an Nth of its steps. At a rate that is too low to reach the
-optimum, they would so learn much less. Their moves show it: each continues the earlier ones.
+Machines that share an epoch each take an Nth of its steps. If the learning rate is too low to reach
+the optimum, they therefore learn much less. This shows in the global model (the anchor): each move
+continues the earlier moves. The *boost* is then a factor on all step sizes:
 
     c      = the mean cosine of each tensor's last move with its earlier moves
     factor = factor exp(UP (c - STRAIGHT))    if c is above STRAIGHT
     factor = factor exp(DOWN (c - BENT))      if c is below BENT
 
 The factor is at least 1, and takes the model no further than the missing steps would have. At a
-high rate it stays at 1, since a longer move would overshoot where more steps would not.
+high learning rate it stays at 1, since a longer move would overshoot where more steps would not.
 """
 
 from __future__ import annotations
@@ -21,30 +22,30 @@ import numpy as np
 from thinwire.algorithm.default_method.sample import TINY, Sample, Values
 
 STEPS = 8
-"""A move has at least so many local steps; momentum makes shorter ones agree at any rate."""
+"""The minimum number of local steps per move, since momentum always aligns shorter moves."""
 STRAIGHT = (0.57, 0.45, 0.38)
-"""For the second move, the third, and all later ones: the first ones agree at any rate."""
+"""The thresholds for the second, the third, and all later moves. Early moves always align."""
 BENT = 0.22
 UP = 8.0
 DOWN = 2.0
 FOLLOWS = 1 / 16
-"""The rate at which the average of the earlier moves follows them."""
+"""The rate of the moving average of earlier moves."""
 LONGEST = 0.2
-"""No boost lengthens a move beyond this share of the weights' norm."""
+"""No boost lengthens a move beyond this fraction of the weights' norm."""
 MAX_STEP_SIZE = 8.0
-"""However many steps are missing, it raises no step size beyond this."""
+"""The boost raises no step size beyond this, however many steps are missing."""
 
 
 @dataclass(frozen=True, eq=False)
 class Boost:
-    """What a worker remembers of the anchor's moves for the boost.
+    """The boost factor, and the history of the anchor's moves from which it is computed.
 
     Args:
-        values: the sample of the anchor when the present move began.
-        earlier: the average of its earlier moves, each of which had the norm 1 in each tensor.
-        factor: on all step sizes, at least 1.
-        moves: how many there were.
-        steps: the local steps of the present move.
+        values: the sample of the anchor when the current move began.
+        earlier: the moving average of earlier moves, each normalized per tensor.
+        factor: the factor on all step sizes, at least 1.
+        moves: the number of completed moves.
+        steps: the number of local steps in the current move.
         lr: the learning rate at the end of the last move.
 
     Example:
@@ -75,10 +76,10 @@ class Boost:
 
         Args:
             values: the sample of the new anchor.
-            sample: its layout.
-            steps: the round's local steps.
-            lr: the learning rate at their end.
-            limit: of the factor; see `limit_for`.
+            sample: the layout of `values`.
+            steps: the number of local steps in the round.
+            lr: the learning rate at the end of these steps.
+            limit: the maximum factor; see `limit_for`.
         """
         if self.steps + steps < STEPS:
             return replace(self, steps=self.steps + steps)
@@ -88,10 +89,10 @@ class Boost:
         weights, factor = sample.counts * (squares > TINY) * (lengths > TINY), self.factor
         if weights.any():
             cosines = sample.dots(self.earlier, move) / np.sqrt(lengths + TINY)
-            # The cosine of n entries is uncertain by 1 / sqrt(n).
+            # The cosine of n elements has a standard error of 1 / sqrt(n).
             c = math.fsum(weights * cosines) / weights.sum() - 1 / math.sqrt(weights.sum())
             straight = STRAIGHT[min(self.moves, len(STRAIGHT)) - 1]
-            # In a warm-up the rate is low on purpose, and its rise takes the factor's place.
+            # During a warm-up the learning rate is low on purpose, so its rise replaces the boost.
             rises = self.lr / lr if lr > self.lr else math.exp(UP * max(0.0, c - straight))
             size = math.sqrt(math.fsum(sample.dots(values, values)) / math.fsum(squares))
             factor *= min(rises * math.exp(DOWN * min(0.0, c - BENT)), LONGEST * size)
@@ -111,5 +112,5 @@ def limit_for(step_ratio: float, step_size: float) -> float:
 
 
 def limit_of_earlier_releases(N: int) -> float:
-    """Returns the factor that they allowed any run, whose learning rate may rely on it."""
+    """Returns the limit that earlier releases gave any run, whose learning rate may rely on it."""
     return float(min(1.5 * max(N, 3) ** 0.75, MAX_STEP_SIZE))

@@ -1,14 +1,14 @@
-"""Finds out whether the workers' data differ, from the updates that they send anyway.
+"""Detects whether the workers' data differ (non-IID), from the updates that they send anyway.
 
     A, B = for each worker, the signs of its updates minus the workers' mean of these, added up
            over two windows of steps
     the data differ if cos(A, B) > LASTING
 
-With like data, what sets a worker apart is noise, and is new in each window. The pause between the
-windows lets the inner optimizer's momentum fade. All sums are of whole numbers, so workers that
-have received the same updates come to the same verdict.
+With IID data, a worker's deviation from the mean is noise, which is new in each window. The pause
+between the windows lets the inner optimizer's momentum fade. All sums are integers, so workers that
+have received the same updates reach the same decision.
 
-In the suite, like data give a cosine under 0.1, and data that is dealt by class 0.25 to 0.5.
+In the benchmark suite, IID data give a cosine under 0.1, and data split by class 0.25 to 0.5.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from numpy.typing import NDArray
 from thinwire.algorithm.default_method.sample import Sample
 
 Signs = NDArray[np.int8]
-"""(workers, entries): the signs of some entries of each worker's update, or sums of such signs."""
+"""(workers, elements): the signs of sampled elements of each worker's update, or sums of them."""
 WORKERS, ENTRIES = 8, 4096
-"""At most so many are compared."""
+"""The maximum numbers of workers and of elements that are compared."""
 FIRST, PAUSE, SECOND, REST = range(4)
 STEPS = (16, 16, 8, 472)
-"""The local steps of each of these phases; a phase has at least one round."""
+"""The number of local steps in each phase; a phase has at least one round."""
 LASTING, SURE = 0.2, 6.0
-"""The least cosine, and by how many standard errors it must be above 0."""
+"""The minimum cosine, and the number of standard errors by which it must exceed 0."""
 IN_SEGMENT = 0.3
-"""The least cosine for a worker that has only its segment of the updates. One segment decides for
-all, and the highest of 16 reaches 0.24 with like data in the suite, and 0.39 or more by class."""
+"""The minimum cosine for a worker that receives only its segment of the updates. One segment
+decides for all workers. In the suite, the highest of 16 segments reaches 0.24 with IID data, and
+0.39 or more with data split by class."""
 
 
 class Skew(Enum):
-    """How far the workers correct for data that differ: not at all, at a low rate, or fully."""
+    """How strongly the workers correct for non-IID data: not at all, at a low rate, or fully."""
 
     NONE = "none"
     MILD = "mild"
@@ -52,14 +53,14 @@ def _no_signs() -> Signs:
 
 @dataclass(frozen=True, eq=False)
 class Comparison:
-    """How far a worker has come in comparing the workers' updates.
+    """A worker's progress in comparing the workers' updates.
 
     Args:
         phase: `FIRST`, `PAUSE`, `SECOND` or `REST`.
-        steps: the local steps of this phase so far.
+        steps: the number of local steps in this phase so far.
         first: the sum of the first window's signs.
-        second: that of the second.
-        found: whether it has shown that the data differ.
+        second: the sum of the second window's signs.
+        found: whether the comparison has detected non-IID data.
 
     Example:
         >>> signs, state = np.array([[1] * 64, [-1] * 64], np.int8), Comparison()
@@ -79,17 +80,17 @@ class Comparison:
         return self.phase in (FIRST, SECOND) and not self.found
 
     def after(self, signs: Signs | None, steps: int, is_whole: bool = True) -> Comparison:
-        """Returns it after a round.
+        """Returns the comparison after a round.
 
         Args:
-            signs: of the round's updates; None outside a window.
-            steps: the round's local steps.
+            signs: the signs of the round's updates; None outside a window.
+            steps: the number of local steps in the round.
             is_whole: False if this worker has received only a segment of each update.
         """
         first, second = self.first, self.second
         if signs is not None:
             if len(signs) < 2 or (first.size and first.shape != signs.shape):
-                return Comparison()  # Workers have come or gone.
+                return Comparison()  # Workers have joined or left.
             if self.phase == FIRST:
                 first = first + signs if first.size else signs
             else:
@@ -97,12 +98,12 @@ class Comparison:
         if self.steps + steps < STEPS[self.phase]:
             return replace(self, steps=self.steps + steps, first=first, second=second)
         if self.phase == SECOND:
-            found = _lasts(first, second, LASTING if is_whole else IN_SEGMENT)
+            found = _deviations_persist(first, second, LASTING if is_whole else IN_SEGMENT)
             return Comparison(REST, found=found)
         return replace(self, phase=(self.phase + 1) % len(STEPS), steps=0, first=first)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns it as plain data."""
+        """Returns the comparison as plain data."""
         return {
             **vars(self),
             "first": signs_to_json(self.first),
@@ -111,7 +112,7 @@ class Comparison:
 
     @staticmethod
     def from_json(saved: Mapping[str, Any] | None) -> Comparison:
-        """Returns what `to_json` has stored; a new one for None."""
+        """Restores a comparison from the result of `to_json`; None gives a new comparison."""
         if saved is None:
             return Comparison()
         first, second = (signs_from_json(saved[name]) for name in ("first", "second"))
@@ -119,7 +120,7 @@ class Comparison:
 
 
 def signs_to_json(signs: Signs) -> list[str]:
-    """Returns a string for each worker."""
+    """Encodes the signs as one base64 string per worker."""
     return [b64encode(row.tobytes()).decode() for row in signs]
 
 
@@ -129,13 +130,13 @@ def signs_from_json(rows: list[str]) -> Signs:
 
 
 def compared(sample: Sample) -> slice:
-    """Returns the entries of a sample whose signs are compared."""
+    """Returns the elements of a sample whose signs are compared."""
     return slice(None, None, -(-len(sample) // ENTRIES))
 
 
-def _lasts(first: Signs, second: Signs, least: float) -> bool:
-    """Returns whether what has set the workers apart in the first window does so in the second."""
-    a, b = (len(each) * each.astype(np.int64) - each.sum(0) for each in (first, second))
+def _deviations_persist(first: Signs, second: Signs, min_cosine: float) -> bool:
+    """Returns whether the workers deviate from their mean in the same way in both windows."""
+    a, b = (len(signs) * signs.astype(np.int64) - signs.sum(0) for signs in (first, second))
     products = (a * b).sum(0)
     total, lengths = int(products.sum()), int((a * a).sum()) * int((b * b).sum())
-    return total > 0 and total**2 > max(least**2 * lengths, SURE**2 * int((products**2).sum()))
+    return total > 0 and total**2 > max(min_cosine**2 * lengths, SURE**2 * int((products**2).sum()))

@@ -1,4 +1,4 @@
-"""Lengthens the weak directions of a matrix's update M, and keeps how far it goes along M.
+"""Lengthens the weak directions of a matrix's update M, and preserves its component along M.
 
     X      = U V^T, where M = U S V^T        for each band of rows, scaled to the band's norm
     c      = the cosine between X and M
@@ -6,11 +6,11 @@
     f      = |M| / (LARGE_MOVE |weights|), from MIN_BLEND to 1
 
 Large moves, as in training from scratch, overshoot in their strongest directions, and gain most
-from f = 1. The small moves of a fine-tuning make their progress in just those directions.
+from f = 1. The small moves of fine-tuning make their progress in exactly those directions.
 
-Entries far above the others are left out of the bracket. Adam shortens the entries with the largest
-gradients, so M is a matrix of low rank minus a part of them. X magnifies that remainder, and so
-points uphill in the very entries that matter most.
+Outlier elements are left out of the bracket. Adam shortens the elements with the largest gradients,
+so M is a low-rank matrix minus a part of these elements. X magnifies that remainder, and would
+point uphill in the very elements that matter most.
 """
 
 from __future__ import annotations
@@ -32,46 +32,46 @@ MIN_BLEND = 0.3
 MIN_COSINE = 0.25
 """This keeps an update within about four times its length."""
 OUTLIER = 3.0
-"""An entry of so many times the root mean square stays as it is. That fades in from one less."""
+"""Elements of this many times the root mean square stay unchanged; the mask starts at one less."""
 BAND = 128
 BANDS = 4
-"""A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
-the work for about 1 % of loss; sixteen cost 4 % (bench/results/suite.md)."""
+"""A tile is split into bands of BAND rows, but into at most BANDS bands. Four bands take a quarter
+of the work for about 1 % of loss; sixteen cost 4 % (bench/results/suite.md)."""
 
 
 def orthogonalize(
     M: Tensor, start: Tensor, moved: Tensor, weights: list[float], device: torch.device
 ) -> None:
-    """Changes the updates of b matrices in place.
+    """Orthogonalizes the updates of b matrices in place.
 
     Args:
         M: (b, r, c) float32, without weight decay.
         start: the matrices before the local steps.
-        moved: a mask of the entries that local steps have moved. The others stay zero.
+        moved: a mask of the elements that local steps have changed. The others stay zero.
         weights: `Coefficients.orthogonal` of each matrix.
-        device: where to multiply matrices.
+        device: the device for the matrix multiplications.
     """
     X = _orthogonal_bands(M, device)
     size = _norms(M)
     blends = (size / _norms(start)).div_(LARGE_MOVE).clamp_(MIN_BLEND, 1.0)
     blends.mul_(factors_of(weights, M.device))
     minus_rms = size.div_(-sqrt(M[0].numel()))
-    ordinary = torch.abs(M, out=_like(M)).div_(minus_rms).add_(OUTLIER).clamp_(0.0, 1.0)
-    X.mul_(ordinary)
-    along = ordinary.mul_(M)
-    cosines = _dots(X, M).div_(_dots(along, M).clamp_(min=TINY))
-    X.addcmul_(along, cosines, value=-1)
+    inlier_mask = torch.abs(M, out=_empty_like(M)).div_(minus_rms).add_(OUTLIER).clamp_(0.0, 1.0)
+    X.mul_(inlier_mask)
+    inliers = inlier_mask.mul_(M)
+    cosines = _dots(X, M).div_(_dots(inliers, M).clamp_(min=TINY))
+    X.addcmul_(inliers, cosines, value=-1)
     X.mul_(blends.div_(cosines.clamp_(min=MIN_COSINE)))
     M.add_(keep_only(X, moved))
 
 
 def _orthogonal_bands(M: Tensor, device: torch.device) -> Tensor:
     """Returns U V^T of each band, with the band's norm."""
-    result = _like(M)
-    for bands, place in zip(_bands(M), _bands(result), strict=True):
+    result = _empty_like(M)
+    for bands, out in zip(_bands(M), _bands(result), strict=True):
         size = _norms(bands)
         X = orthogonalized((bands / size).flatten(0, 1).to(device)).to(M.device).view(bands.shape)
-        torch.mul(X, size.div_(_norms(X)), out=place)
+        torch.mul(X, size.div_(_norms(X)), out=out)
     return result
 
 
@@ -84,7 +84,7 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
     """
     wide = matrices if matrices.shape[1] <= matrices.shape[2] else matrices.mT
     if matrices.device.type != "cpu" and wide.shape[1] % TILE == 0:
-        # The same bands, but those of tiles above each other together: a GPU needs few launches.
+        # The same bands, but batched over vertically adjacent tiles, to save kernel launches.
         yield from tiles_of(torch.unflatten(wide, 1, (-1, max(BAND, TILE // BANDS))))
         return
     for tile in tiles_of(matrices):
@@ -96,7 +96,7 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
 
 
 def factors_of(numbers: list[float], device: torch.device) -> Tensor:
-    """Returns what multiplies each of b matrices by its number."""
+    """Returns a tensor that broadcasts one factor over each of b matrices."""
     if len(set(numbers)) == 1:
         return host.float_(numbers[0])  # This needs no copy to the device.
     return host.to_device(host.floats(numbers), device).view(-1, 1, 1)
@@ -108,7 +108,7 @@ def keep_only(values: Tensor, mask: Tensor) -> Tensor:
     return values
 
 
-def _like(X: Tensor) -> Tensor:
+def _empty_like(X: Tensor) -> Tensor:
     return host.shaped_like(X) if X.device.type == "cpu" else torch.empty_like(X)
 
 

@@ -7,7 +7,7 @@
     5  step size = for N workers, for missing steps, damped           step_size.py, missing_steps.py
     6  update    = weight decay + step size learned                   update.py
     7  anchor    = anchor - mean of compress(update + residual)       algorithm/one_round.py
-    8  damping and shift follow that move                             damping.py, non_iid.py
+    8  damping and shift adapt to that move                           damping.py, non_iid.py
 
 `Method` computes only a few numbers for each tensor, on the host. One pass then applies them.
 """
@@ -45,17 +45,17 @@ Part = Literal[
     "sign_correction",
 ]
 PARTS: tuple[Part, ...] = get_args(Part)
-"""What `without=` can switch off."""
+"""The parts of the method that `without=` can switch off."""
 
 
 class State(NamedTuple):
-    """What earlier rounds have shown.
+    """The method's state, which earlier rounds have determined.
 
     Args:
         damping: the factor on each tensor's step size, at most 1.
         boost: the factor for missing steps; None if none are missing.
         diverged: the round in which the run was found to diverge; None if it never was.
-        always_boosts: whether it began in a release that took steps to be missing in every run.
+        always_boosts: whether the run began in a release that applied the boost to every run.
     """
 
     damping: PerTensor
@@ -69,15 +69,15 @@ class Method:
     """The default method for one run.
 
     Args:
-        N: the workers.
+        N: the number of workers.
         hidden: whether each tensor is a hidden matrix.
-        gains: `Evened.gains`, which is step_size.py unless a subclass replaces it.
+        gains: `Evened.gains`, which follows step_size.py unless a subclass overrides it.
         is_adaptive: whether the inner optimizer normalizes its steps, as Adam and Muon do.
-        takes_signs: whether it moves all entries equally far, as Lion does.
-        needs_plain_mean: whether its steps depend on where the weights are, as Prodigy's do.
-        fragments: the parts of the model that take turns.
+        takes_signs: whether the optimizer moves all elements equally far, as Lion does.
+        needs_plain_mean: whether the optimizer's steps depend on the weights, as Prodigy's do.
+        fragments: the number of parts of the model that are exchanged in turn.
         without: the `PARTS` that are off.
-        step_ratio: the script's steps on one machine, over those of this run.
+        step_ratio: the script's number of steps on one machine, divided by this run's number.
     """
 
     N: int
@@ -91,20 +91,20 @@ class Method:
     step_ratio: float = 1.0
 
     def coefficients(self, state: State, round: int) -> list[Coefficients]:
-        """Returns each tensor's numbers for lines 1, 4 and 5."""
-        warm = self._for_workers(state, round, turn=round // self.fragments)
-        damped = np.minimum(warm, self._for_workers(state, round) * state.damping)
+        """Returns each tensor's coefficients for lines 1, 4 and 5 of the module's docstring."""
+        warmed_up = self._for_workers(state, round, turn=round // self.fragments)
+        damped = np.minimum(warmed_up, self._for_workers(state, round) * state.damping)
         step_sizes = damped * self._for_missing_steps(state, round)
 
         # Longer weak directions would keep an oscillation going, so they are damped, too.
         orthogonal = state.damping * self.hidden
         orthogonal *= self._has("orthogonalization") and not self._falls_back(state, round)
 
-        # What makes up for missing steps counts as steps, so it does not shorten the lookahead.
+        # The boost stands in for missing steps, so it does not shorten the lookahead.
         lookaheads = lookahead.fractions(damped) * self._has("lookahead")
 
         columns = step_sizes.tolist(), orthogonal.tolist(), lookaheads.tolist()
-        return [Coefficients(*each) for each in zip(*columns, strict=True)]
+        return [Coefficients(*row) for row in zip(*columns, strict=True)]
 
     def after_round(
         self,
@@ -116,16 +116,16 @@ class Method:
         lr: float,
         steps: int,
     ) -> tuple[Damping, Boost | None]:
-        """Returns the state of line 8.
+        """Returns the damping and the boost after a round: line 8 of the module's docstring.
 
         Args:
-            state: before the round.
-            old: the damping before it.
+            state: the state before the round.
+            old: the damping before the round.
             values: the sample of the new anchor.
-            sample: its layout.
+            sample: the layout of `values`.
             round: the round's number.
-            lr: the learning rate at the end of its local steps.
-            steps: their number.
+            lr: the learning rate at the end of the round's local steps.
+            steps: the number of local steps in the round.
         """
         new = replace(old, values=values)
         if self._has("damping"):
@@ -136,15 +136,15 @@ class Method:
             return new, None
         before = state.boost or Boost.at(old.values)
         boost = before.after(values, sample, steps, lr, limit)
-        # Both answer the same overshoot, and together they would all but stop a tensor.
-        fell = max(1.0, before.factor / boost.factor)
-        return replace(new, factors=(new.factors * fell).clip(max=1)), boost
+        # Boost and damping react to the same overshoot, and together would almost stop a tensor.
+        boost_drop = max(1.0, before.factor / boost.factor)
+        return replace(new, factors=(new.factors * boost_drop).clip(max=1)), boost
 
     @property
     def skew(self) -> Skew:
-        """What to correct for, once the workers' data are known to differ."""
-        # Where a gradient is small, Lion turns any error of its shift into a full step. Only those
-        # of two workers are opposite, and cancel.
+        """The strength of the correction, once the workers' data are known to be non-IID."""
+        # Where a gradient is small, Lion turns any error in the shift into a full step. These
+        # errors cancel only with two workers, whose shifts are opposite.
         is_limited = self.takes_signs and self.N > 2 and self._has("sign_correction")
         return Skew.MILD if is_limited else Skew.STRONG
 
@@ -166,14 +166,14 @@ class Method:
         return state.boost.factor
 
     def _max_boost(self, state: State, round: int) -> float:
-        # With fragments, a round may begin while another still changes the factor on all.
+        # With fragments, a round may begin while another round still changes the shared factor.
         if self.fragments > 1 or not self._has("missing_steps"):
             return 1.0
         if state.always_boosts:
             return limit_of_earlier_releases(self.N)
         if self.step_ratio == 1:
             return 1.0
-        # The steps of machines that are away are not in the mean.
+        # Absent machines contribute no steps to the mean.
         step_ratio = min(self.step_ratio, self.N)
         return limit_for(step_ratio, max(self.gains(self.N, self.is_adaptive, round)))
 

@@ -1,4 +1,4 @@
-"""A fixed sample of each tensor's entries, by which a worker follows how the agreed model moves."""
+"""A fixed sample of each tensor's elements, with which a worker tracks the global model."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from torch import Tensor
 from thinwire.base.flat import Spans
 
 Values = NDArray[np.float32]
-"""One value for each entry of a sample, along the last axis."""
+"""One value for each element of a sample, along the last axis."""
 PerTensor = NDArray[np.float64]
 """One number for each tensor, along the last axis."""
 TINY = 1e-30
 """Keeps a divisor above zero."""
 EACH, TOTAL, FEWEST = 1024, 1 << 19, 64
-"""Entries of each tensor. A model of many tensors gets fewer of each, to stay near the total."""
+"""The number of sampled elements per tensor is EACH. In a model with many tensors it is smaller, to
+stay near TOTAL, but at least FEWEST."""
 
 
 @dataclass(frozen=True, eq=False)
 class Sample:
-    """Which entries are followed. They are the same on all workers.
+    """The sampled elements, which are the same on all workers.
 
     Args:
-        sizes: the entries of each whole tensor.
-        counts: how many of them the sample has; an empty tensor has one, which stays 0.
-        own: the places in the sample of those entries that this rank's anchor holds.
-        index: their places in that anchor.
+        sizes: the number of elements in each whole tensor.
+        counts: the number of sampled elements per tensor; an empty tensor has one, which stays 0.
+        own: the positions in the sample of the elements that this rank's anchor holds.
+        index: the positions of these elements in that anchor.
 
     Example:
         >>> sample = Sample.of(Spans(("weight", "bias"), ((100, 100), (3,))))
@@ -46,25 +47,25 @@ class Sample:
     @staticmethod
     @lru_cache(maxsize=16)
     def of(spans: Spans) -> Sample:
-        """Returns the sample of these tensors, or of the whole ones that they are parts of."""
+        """Returns the sample of these tensors; for shards, the sample of the whole tensors."""
         shares = spans.shares or [(0, size, size) for size in spans.sizes]
         low, high, sizes = np.array(shares, dtype=np.int64).reshape(-1, 3).T
         counts = sizes.clip(1, max(FEWEST, min(EACH, TOTAL // max(1, len(sizes)))))
         t = np.repeat(np.arange(len(sizes)), counts)
         k = np.arange(len(t)) - (counts.cumsum() - counts)[t]
         first, end = (n * sizes[t] // counts[t] for n in (k, k + 1))
-        # One entry of each stretch, at a scattered place: an even stride may hit one column alone.
-        place = first + (k * 2654435761 >> 7) % np.maximum(1, end - first)
-        own = np.flatnonzero((low[t] <= place) & (place < high[t]))
-        index = (np.array(spans.offsets)[t] + place - low[t])[own]
+        # Pick a pseudo-random element of each interval, since a fixed stride may hit one column.
+        position = first + (k * 2654435761 >> 7) % np.maximum(1, end - first)
+        local_samples = np.flatnonzero((low[t] <= position) & (position < high[t]))
+        index = (np.array(spans.offsets)[t] + position - low[t])[local_samples]
         narrow = index.astype(np.int32) if spans.d < 1 << 31 else index
-        return Sample(sizes, counts, own, torch.from_numpy(narrow))
+        return Sample(sizes, counts, local_samples, torch.from_numpy(narrow))
 
     def __len__(self) -> int:
         return int(self.counts.sum())
 
     def dots(self, a: Values, b: Values) -> PerTensor:
-        """Returns each tensor's inner product; the sums have one order on every machine."""
+        """Returns each tensor's inner product, summed in the same order on every machine."""
         starts = self.counts.cumsum() - self.counts
         return np.add.reduceat(np.multiply(a, b, dtype=np.float64), starts, axis=-1)
 
@@ -78,5 +79,5 @@ class Sample:
         return np.sqrt(self.dots(values, values) / self.counts)
 
     def spread(self, numbers: PerTensor) -> Values:
-        """Returns each tensor's number once for each of its entries."""
+        """Repeats each tensor's number for each of its sampled elements."""
         return np.repeat(numbers.astype(np.float32), self.counts)

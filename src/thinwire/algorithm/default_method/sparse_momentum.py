@@ -1,12 +1,12 @@
 """Lets the momentum of `SparseAdam` keep up, although each worker sees only a part of the data.
 
 `SparseAdam` moves a row, and its momentum m, only in steps that touch the row. One of N workers
-touches a rare row N times as seldom as DDP does, so what it has learned would wait in m for much of
-the run. So each touch counts as N:
+touches a rare row N times less often than DDP does, so its progress would wait in m for much of the
+run. So each touch counts as N touches:
 
     m = beta1^N m + (1 - beta1^N) g
 
-The optimizer's own step does one of them, and its settings stay as they are.
+The optimizer's own step applies one of the N, and the optimizer's settings stay unchanged.
 """
 
 from __future__ import annotations

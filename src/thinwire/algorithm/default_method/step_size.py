@@ -1,4 +1,4 @@
-"""The outer step size with which N workers, with an Nth of the batch each, move as one would.
+"""The outer step size with which N workers, with an Nth of the batch each, match one machine.
 
 SGD          1          the mean of N gradients is the gradient of the whole batch
 Adam, Muon   sqrt(N)    they divide by one worker's noise, which is sqrt(N) times the mean's
@@ -11,7 +11,7 @@ from math import sqrt
 from thinwire.algorithm.default_method.lookahead import STABLE_STEP_SIZE
 
 WARM_UP = 8
-"""The rounds in which it rises from 1. At first the gradients agree, and have little noise."""
+"""The number of rounds over which the step size rises from 1. Early gradients have little noise."""
 
 
 def for_workers(N: int, is_adaptive: bool) -> float:
@@ -23,7 +23,7 @@ def for_workers(N: int, is_adaptive: bool) -> float:
     """
     if not is_adaptive:
         return 1.0
-    # Beyond what the lookahead keeps stable, it grows only slowly.
+    # Beyond the range that the lookahead keeps stable, the step size grows only slowly.
     return max(min(sqrt(N), STABLE_STEP_SIZE), sqrt(sqrt(N)))
 
 

@@ -1,11 +1,11 @@
-"""The one pass over a worker's entries, which applies the `Coefficients` of each tensor.
+"""The single pass over a worker's elements, which applies the `Coefficients` of each tensor.
 
-    start       = anchor - lookahead residual    where its local steps began
-    start - end = w start + learned              w: what decoupled weight decay has taken
+    start       = anchor - lookahead residual    where the local steps began
+    start - end = w start + learned              w: the fraction removed by decoupled weight decay
     update      = w start + step_size orthogonalize(learned)
 
-It reads no value on the host. Only the compressed result reaches other workers, so nothing here has
-to be bit-identical between devices.
+The result is called the *shaped* update. The pass reads no value on the host. Only the compressed
+result reaches other workers, so nothing here has to be bit-identical between devices.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from thinwire.base.batches import batches_of, change_each
 from thinwire.base.private_apis.torch import copy_each
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
-"""Entries that are computed together: a device needs few, large launches."""
+"""The number of elements that are processed together. A GPU needs few, large kernel launches."""
 
 
 class LocalSteps(NamedTuple):
-    """What has happened to the model in a round, apart from what it has learned.
+    """The changes to the model during a round that did not come from gradients.
 
     Args:
-        decays: by the identity of each parameter, the share of it that weight decay has taken.
-        written: the identities of the parameters that the program has written to.
+        decays: the fraction of each parameter that weight decay has removed, by `id`.
+        written: the `id` of each parameter that the program has written to.
     """
 
     decays: dict[int, float]
@@ -43,12 +43,12 @@ class LocalSteps(NamedTuple):
 
 
 class Coefficients(NamedTuple):
-    """All that the method decides about one tensor in one round. By default it changes nothing.
+    """The method's decisions for one tensor in one round. The defaults leave the update unchanged.
 
     Args:
-        step_size: the factor on its update.
-        orthogonal: how much of the orthogonalization it gets, from 0 to 1.
-        lookahead: the fraction of its pending updates by which a worker trains ahead of the anchor.
+        step_size: the factor on the tensor's update.
+        orthogonal: the strength of the orthogonalization, from 0 to 1.
+        lookahead: the fraction of the pending update by which a worker trains ahead of the anchor.
     """
 
     step_size: float = 1.0
@@ -60,9 +60,10 @@ class Team(NamedTuple):
     """Ranks that hold the same update, and divide its matrices among them.
 
     Args:
-        size: their number. It decides which matrices are computed together, and so the last bits.
-        rank: this one's number.
-        take_from: overwrites a tensor with that of a rank; None if this rank computes all itself.
+        size: the number of ranks. It decides how matrices are batched, which affects the last bits.
+        rank: this rank's number in the team.
+        take_from: overwrites a tensor with the given rank's values; None if this rank computes all
+            matrices itself.
     """
 
     size: int = 1
@@ -78,15 +79,15 @@ class Trained:
     """A tensor after a worker's local steps; all its fields have the shape that this rank holds.
 
     Args:
-        anchor: its agreed values.
-        end: its values now.
-        coefficients: what to do to its update.
-        decay: the share of it that weight decay has taken.
-        residual: what the worker has not sent of it yet.
-        lead: the share of that by which the local steps began ahead of the anchor.
-        rows: if this rank sends only some rows, returns those of a tensor of this shape.
-        stacked: whether it holds a matrix for each index of its leading axes, as experts do.
-        written: whether the program has written to it; no lead may take that back.
+        anchor: the tensor's values in the global model.
+        end: the tensor's current values.
+        coefficients: how to shape the tensor's update.
+        decay: the fraction of the tensor that weight decay has removed.
+        residual: the tensor's part of the worker's residual.
+        lead: the fraction of the residual by which the local steps began ahead of the anchor.
+        rows: if this rank sends only some rows, selects them from a tensor of this shape.
+        stacked: whether the tensor holds one matrix per index of its leading axes, as experts do.
+        written: whether the program has written to the tensor; the lookahead must not undo that.
     """
 
     anchor: Tensor
@@ -111,29 +112,29 @@ class Trained:
         return start.float()
 
     def pieces(self) -> Iterator[Trained]:
-        """Yields it in pieces that are small enough for temporaries."""
-        cut = partial(piecewise.pieces, most=_at_once(self.anchor.device))
+        """Yields the tensor in pieces that are small enough for temporaries."""
+        cut = partial(piecewise.pieces, most=_batch_elements(self.anchor.device))
         residuals = iter(()) if self.residual is None else cut(self.residual)
         for anchor, end in zip(cut(self.anchor), cut(self.end), strict=True):
             yield replace(self, anchor=anchor, end=end, residual=next(residuals, None), rows=None)
 
-    def matrices(self, place: Tensor) -> Iterator[tuple[Trained, Tensor]]:
-        """Yields each matrix of a stack, with its part of a tensor of this shape."""
-        for at in product(*map(range, self.end.shape[:-2])):
-            residual = None if self.residual is None else self.residual[at]
-            one = replace(
-                self, anchor=self.anchor[at], end=self.end[at], residual=residual, rows=None
+    def matrices(self, out: Tensor) -> Iterator[tuple[Trained, Tensor]]:
+        """Yields each matrix of a stack, with the corresponding matrix of `out`."""
+        for index in product(*map(range, self.end.shape[:-2])):
+            residual = None if self.residual is None else self.residual[index]
+            matrix = replace(
+                self, anchor=self.anchor[index], end=self.end[index], residual=residual, rows=None
             )
-            yield one, place[at]
+            yield matrix, out[index]
 
 
 class _Stacks(NamedTuple):
     """A batch of tensors, each field (b, r, c).
 
     Args:
-        start: where their local steps began.
+        start: the values at which the local steps began.
         learned: start - end, without weight decay.
-        moved: a mask of the entries that steps have moved.
+        moved: a mask of the elements that the steps have changed.
     """
 
     start: Tensor
@@ -143,12 +144,12 @@ class _Stacks(NamedTuple):
 
 def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
     """Subtracts a share of a pending update from a tensor, in place."""
-    most = _at_once(pending.device)
-    views = (piecewise.pieces(flat.once_each(t, like=tensor), most) for t in (tensor, pending))
-    for own, part in zip(*views, strict=True):
-        # Two operations, which round alike everywhere: an entry that no step moves must end
-        # exactly at `Trained.start`.
-        own.sub_(part.to(own.device).float() * host.float_(share))
+    max_elements = _batch_elements(pending.device)
+    views = (piecewise.pieces(flat.once_each(t, like=tensor), max_elements) for t in (tensor, pending))
+    for piece, pending_piece in zip(*views, strict=True):
+        # Two separate operations round identically on all devices. An element that no step changes
+        # must end exactly at `Trained.start`.
+        piece.sub_(pending_piece.to(piece.device).float() * host.float_(share))
 
 
 def move_all_ahead(moves: Sequence[tuple[Tensor, Tensor, float]]) -> None:
@@ -165,14 +166,14 @@ def shaped_update(
 ) -> Tensor:
     """Returns the shaped update of these tensors as one vector.
 
-    It is in bfloat16, which is precise enough for the two bits an entry that are sent.
-    Memory: 2 bytes an entry, and while it runs some six float32 copies of a batch.
+    The vector is bfloat16, which is precise enough for the two bits per element that are sent.
+    Memory: 2 bytes per element, plus about six temporary float32 copies of a batch.
 
     Args:
-        tensors: a worker's, after its local steps.
-        device: where their anchors are.
-        leads: also moves each `end` to where the worker trains on while this update travels: from
-            its start, by its lookahead times the update.
+        tensors: a worker's tensors after its local steps.
+        device: the device of the tensors' anchors.
+        leads: whether to also set each `end` to start - lookahead * update, where the worker
+            continues training while this update is in flight.
         team: the ranks that make this call together.
     """
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
@@ -181,61 +182,61 @@ def shaped_update(
     if is_large := device == host.CPU and d > 16 * BATCH["cpu"]:
         host.make_room()
     update = host.empty_bfloat16(d, device)
-    places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
-    at_once = _at_once(device)
+    outputs = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
+    max_elements = _batch_elements(device)
     matrices = {}
     plain = []
-    for t, own in places.items():
+    for t, out in outputs.items():
         if not t.end.numel():
             continue
         if t.coefficients.orthogonal and not t.stacked:
-            matrices[t] = own
-        elif not t.coefficients.orthogonal and t.end.numel() <= at_once:
+            matrices[t] = out
+        elif not t.coefficients.orthogonal and t.end.numel() <= max_elements:
             plain.append(t)
         else:
-            _shape_in_parts(t, own, leads, team)
+            _shape_in_parts(t, out, leads, team)
     for indices in batches_of([t.end for t in plain], [t.decay for t in plain]):
         batch = [plain[n] for n in indices]
-        _write_batch(batch, _stacked(batch, device), leads, places)
+        _write_batch(batch, _stacked(batch, device), leads, outputs)
     _shape_matrices(matrices, device, leads, team)
     if is_large:
         host.make_room()
     return update
 
 
-def _shape_in_parts(t: Trained, own: Tensor, leads: bool, team: Team) -> None:
-    """Writes the shaped update of a stack of matrices, or of a large plain tensor, to `own`."""
-    device = own.device
-    whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=own.dtype)
+def _shape_in_parts(t: Trained, out: Tensor, leads: bool, team: Team) -> None:
+    """Writes the shaped update of a stack of matrices, or of a large plain tensor, to `out`."""
+    device = out.device
+    whole = out if t.rows is None else torch.empty_like(t.anchor, dtype=out.dtype)
     if t.coefficients.orthogonal:
         _shape_matrices(dict(t.matrices(whole)), device, leads, team)
     else:
-        for piece, place in zip(t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True):
-            _shape_piece(piece, place, leads)
+        for piece, piece_out in zip(t.pieces(), piecewise.pieces(whole, _batch_elements(device)), strict=True):
+            _shape_piece(piece, piece_out, leads)
     if t.rows is not None:
-        own.copy_(t.rows(whole))
+        out.copy_(t.rows(whole))
 
 
-def _shape_piece(t: Trained, place: Tensor, leads: bool) -> None:
+def _shape_piece(t: Trained, out: Tensor, leads: bool) -> None:
     used = _used_rows(t)
     if used is None:
-        _write_batch([t], _stacked([t], place.device), leads, {t: place})
+        _write_batch([t], _stacked([t], out.device), leads, {t: out})
         return
-    place.zero_()
+    out.zero_()
     if not len(used):
         return
     residual = None if t.residual is None else t.residual[used]
-    few = replace(t, anchor=t.anchor[used], end=t.end[used], residual=residual)
-    update = torch.empty_like(few.end, dtype=place.dtype)
-    _write_batch([few], _stacked([few], place.device), leads, {few: update})
-    place[used] = update
+    used_part = replace(t, anchor=t.anchor[used], end=t.end[used], residual=residual)
+    update = torch.empty_like(used_part.end, dtype=out.dtype)
+    _write_batch([used_part], _stacked([used_part], out.device), leads, {used_part: update})
+    out[used] = update
     if leads:
-        t.end[used] = few.end
+        t.end[used] = used_part.end
 
 
 def _used_rows(t: Trained) -> Tensor | None:
     """Returns the rows of an embedding that have something to send; None if most may have."""
-    # To find them on a GPU would be a synchronization.
+    # Finding the rows on a GPU would synchronize with the host.
     is_on_cpu = t.end.device == t.anchor.device == host.CPU
     if t.decay or not (is_on_cpu and t.end.dim() == 2 and t.end.is_contiguous()):
         return None
@@ -248,38 +249,38 @@ def _used_rows(t: Trained) -> Tensor | None:
 
 
 def _shape_matrices(
-    places: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team
+    outputs: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team
 ) -> None:
-    """Writes the shaped update of each matrix to its place."""
-    batches = list(_batches(list(places), device, team.size))
+    """Writes the shaped update of each matrix to its output tensor."""
+    batches = list(_batches(list(outputs), device, team.size))
     size, rank = (team.size, team.rank) if team.take_from else (1, 0)
     for first in range(0, len(batches), size):
         # Each rank orthogonalizes one batch before any of them waits for another's.
         turn = batches[first : first + size]
-        own = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
+        local_stacks = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
         for owner, batch in enumerate(turn):
-            stacks = own.pop() if owner == rank else _stacked(batch, device)
+            stacks = local_stacks.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
                 team.take_from(owner, stacks.learned)
-            _write_batch(batch, stacks, leads, places)
+            _write_batch(batch, stacks, leads, outputs)
             del stacks
 
 
 def _write_batch(
-    batch: list[Trained], stacks: _Stacks, leads: bool, places: dict[Trained, Tensor]
+    batch: list[Trained], stacks: _Stacks, leads: bool, outputs: dict[Trained, Tensor]
 ) -> None:
-    """Scales the updates, and writes each to its place; with `leads` it moves each tensor ahead."""
+    """Scales the updates and writes them to `outputs`; with `leads`, moves each tensor ahead."""
     start, learned, moved = stacks
     step_sizes = [t.coefficients.step_size for t in batch]
     update = learned.mul_(factors_of(step_sizes, start.device))
     if decay := batch[0].decay:
-        # A step size under 1 shortens the decay, too, which would else pull the optimum towards
-        # zero.
+        # A step size under 1 also shortens the decay, which would otherwise pull the optimum
+        # towards zero.
         decays = [decay * min(1.0, size) for size in step_sizes]
         keep_only(update.add_(start * factors_of(decays, start.device)), moved)
     shape = (len(batch), *batch[0].end.shape)
     pairs = zip(batch, update.view(shape).unbind(), strict=True)
-    copy_each([places[t] for t in batch], [u if t.rows is None else t.rows(u) for t, u in pairs])
+    copy_each([outputs[t] for t in batch], [u if t.rows is None else t.rows(u) for t, u in pairs])
     if leads:
         lookaheads = factors_of([-t.coefficients.lookahead for t in batch], start.device)
         ahead = update.mul_(lookaheads).add_(start).view(shape)
@@ -287,9 +288,9 @@ def _write_batch(
 
 
 def _write_ends(batch: list[Trained], values: Tensor) -> None:
-    pairs = [(t.end, own) for t, own in zip(batch, values.unbind(), strict=True) if not t.written]
+    pairs = [(t.end, new_end) for t, new_end in zip(batch, values.unbind(), strict=True) if not t.written]
     ends = [flat.once_each(end) for end, _ in pairs]
-    flat.copy_all(ends, [flat.once_each(own, like=end) for end, own in pairs])
+    flat.copy_all(ends, [flat.once_each(new_end, like=end) for end, new_end in pairs])
 
 
 def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = False) -> _Stacks:
@@ -309,34 +310,34 @@ def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = 
         start = start.float()
     else:
         start = stack([t.start() for t in batch])
-    # State on the host goes through the model's card, which needs room for one tile only.
+    # State on the host is processed on the model's GPU, which needs room for only one tile.
     end = stack([first.end.to(device)] if len(batch) == 1 else [t.end for t in batch]).to(device)
     learned, moved = _learned(start, end, first.decay)
     del end
-    card = first.end.device if first.end.device.type == "cuda" else device
+    compute_device = first.end.device if first.end.device.type == "cuda" else device
     if orthogonalizes:
-        orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], card)
+        orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], compute_device)
     return _Stacks(start, learned, moved)
 
 
-def _at_once(device: torch.device) -> int:
+def _batch_elements(device: torch.device) -> int:
     return BATCH.get(device.type, BATCH["cuda"])
 
 
 def _batches(matrices: list[Trained], device: torch.device, ranks: int) -> Iterator[list[Trained]]:
-    alike = defaultdict(list)
+    by_kind = defaultdict(list)
     for t in matrices:
-        alike[t.end.shape, t.end.dtype, t.end.device, t.decay].append(t)
-    for same in alike.values():
-        count = max(1, _at_once(device) // same[0].end.numel())
-        count = min(count, -(-len(same) // ranks))
-        yield from (same[at : at + count] for at in range(0, len(same), count))
+        by_kind[t.end.shape, t.end.dtype, t.end.device, t.decay].append(t)
+    for group in by_kind.values():
+        count = max(1, _batch_elements(device) // group[0].end.numel())
+        count = min(count, -(-len(group) // ranks))
+        yield from (group[first : first + count] for first in range(0, len(group), count))
 
 
 def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
-    """Returns start - end without weight decay, and a mask of the entries that steps have moved."""
-    # The others stay as they are: a program may hold them at zero, and an optimizer does not decay
-    # a tensor that has no gradient.
+    """Returns start - end without weight decay, and a mask of the elements that steps changed."""
+    # Unchanged elements get no update: a program may hold them at zero, and an optimizer does not
+    # decay a tensor that has no gradient.
     if start.device.type == "cpu":
         learned = torch.sub(start, end.float(), out=host.shaped_like(start))
         # A CPU makes and applies a mask of numbers five times as fast as one of bools.
