@@ -1,4 +1,4 @@
-"""Bodies: payloads to bytes and back; sizes are checked before memory is allocated."""
+"""Converts payloads to frame bodies and back. Sizes are checked before memory is allocated."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _device() -> Any:
 
 
 def reader_of(body: Bytes, where: str, device: torch.device) -> Reader:
-    """Returns a reader for a body that will be added up on that device."""
+    """Returns a reader for a body whose values will be summed on `device`."""
     if device_codes_bodies(device):
         reader: Reader = _device().DeviceReader(body, where, device)
         return reader
@@ -55,7 +55,7 @@ def pack(payload: Payload, compressor: Compressor) -> bytes:
 
     Args:
         payload: the payload to send.
-        compressor: the operator that made it.
+        compressor: the compressor that produced the payload.
 
     Example:
         >>> from thinwire import Sign, TopK
@@ -70,13 +70,13 @@ def pack(payload: Payload, compressor: Compressor) -> bytes:
 def in_pieces(payload: Payload, compressor: Compressor, rate: float = 0.0) -> list[memoryview]:
     """Returns the payload's body in pieces: index section, scales, then values.
 
-    They are the payload's own bytes if it is on the host, so do not change it while they are used.
+    On the host, the pieces are views of the payload, so do not change it while they are in use.
 
     Args:
         payload: the payload to send.
-        compressor: the operator that made it.
-        rate: the link's speed in bytes per second, if known. Codes that a device makes are
-            entropy-coded only if the link is slow enough for that to pay.
+        compressor: the compressor that produced the payload.
+        rate: the link's speed in bytes per second, if known. Codes from a device are entropy-coded
+            only if the link is slow enough for that to save time.
     """
     if isinstance(compressor, ByTensor):
         runs = compressor.parts(payload)
@@ -90,14 +90,14 @@ def in_pieces(payload: Payload, compressor: Compressor, rate: float = 0.0) -> li
     return [index, *value_sections(payload, compressor, rate, fetched)]
 
 
-def index_section(at: Layout, index: Tensor, more: Tensor) -> tuple[memoryview, Tensor]:
-    """Returns the bytes of an index, and another tensor of its device on the host: one wait."""
+def index_section(layout: Layout, index: Tensor, values: Tensor) -> tuple[memoryview, Tensor]:
+    """Returns the encoded index, and `values` on the host, with one device synchronization."""
     if device_codes_bodies(index.device):
-        section, more = _device().fetch_index_and_values(at, index, more)
+        section, values = _device().fetch_index_and_values(layout, index, values)
     else:
-        index, more = host.together_to_cpu(index, more)
-        section = kernels.active().encode_index(index, at.counts, at.groups, at.domains)
-    return host.bytes_of(section), more
+        index, values = host.together_to_cpu(index, values)
+        section = kernels.active().encode_index(index, layout.counts, layout.groups, layout.domains)
+    return host.bytes_of(section), values
 
 
 def value_sections(
@@ -107,9 +107,9 @@ def value_sections(
 
     Args:
         payload: a payload of a single compressor.
-        compressor: the operator that made it.
+        compressor: the compressor that produced the payload.
         rate: as for `in_pieces`.
-        fetched: its values or packed codes on the host, if they were copied there already.
+        fetched: the payload's values or packed codes, if they were already copied to the host.
     """
     values = payload.values
     if not isinstance(values, Codes):
@@ -129,20 +129,20 @@ def unpack(
 ) -> Payload:
     """Returns the payload whose body comes next, and moves the reader past it.
 
-    A device checks what it reads: keep nothing before `reader.end()` or `settle` has returned.
+    A device validates asynchronously: keep no result until `reader.end()` or `settle` has returned.
 
     Args:
-        reader: a reader before the body's first byte.
-        compressor: the operator that made it; both sides have agreed on it.
-        spans: the tensors.
+        reader: a reader at the body's first byte.
+        compressor: the sender's compressor, on which both sides have agreed.
+        spans: the tensors' names and shapes.
         key: the sender's key.
         device: the device on which the payload will be added up.
 
     Raises:
         FrameError: the bytes are not such a body.
     """
-    asked = (compressor, spans, key, device)
-    return once(reader, asked, lambda: _unpack(reader, *asked))
+    arguments = (compressor, spans, key, device)
+    return once(reader, arguments, lambda: _unpack(reader, *arguments))
 
 
 def _unpack(
@@ -154,31 +154,31 @@ def _unpack(
             for run in compressor.runs(spans)
         ]
         return compressor.joined(parts, spans, key, device)
-    at = compressor.in_round(key.round).layout(spans)
+    layout = compressor.in_round(key.round).layout(spans)
     sparsifier = compressor.sparsifier
     if sparsifier.sends_index:
-        decoded = reader.index(at.counts, at.groups, at.domains, at.index_bytes)
+        decoded = reader.index(layout.counts, layout.groups, layout.domains, layout.index_bytes)
         index: Tensor | None = host.to_device(decoded, device)
     else:
-        index = sparsifier.select(host.empty(0, device=device), at, key)
-    return Payload(at, index, read_values(reader, compressor, at, device), key)
+        index = sparsifier.select(host.empty(0, device=device), layout, key)
+    return Payload(layout, index, read_values(reader, compressor, layout, device), key)
 
 
 def read_values(
-    reader: Reader, compressor: Compressor, at: Layout, device: torch.device
+    reader: Reader, compressor: Compressor, layout: Layout, device: torch.device
 ) -> Tensor | Codes:
     """Returns the values, or the scales and codes, that follow a body's index section."""
     quantizer = compressor.quantizer
     if quantizer.scales == 0:
-        return host.to_device(reader.values(at.kept, "values"), device)
-    scales = reader.floats(quantizer.scales * at.n_blocks, "scales").view(-1, quantizer.scales)
+        return host.to_device(reader.values(layout.kept, "values"), device)
+    scales = reader.floats(quantizer.scales * layout.n_blocks, "scales").view(-1, quantizer.scales)
     read = reader.coded if quantizer.coding == "smallest" else reader.codes
-    packed = host.to_device(read(at.n_codes, quantizer.width, quantizer.top, "codes"), device)
-    return Codes(packed, at.n_codes, quantizer.width, scales)
+    packed = host.to_device(read(layout.n_codes, quantizer.width, quantizer.top, "codes"), device)
+    return Codes(packed, layout.n_codes, quantizer.width, scales)
 
 
 def pack_sparse(index: Tensor, values: Tensor, d: int) -> bytes:
-    """Returns the body of a vector with few nonzero entries: count, index section, float32 values.
+    """Returns the body of a sparse vector: count, index section, float32 values.
 
     Args:
         index: (n,) int64 ascending.
@@ -191,7 +191,7 @@ def pack_sparse(index: Tensor, values: Tensor, d: int) -> bytes:
 
 
 def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
-    """Returns the entries that `pack_sparse` wrote: (n,) int64 ascending, (n,) float32.
+    """Returns the index, (n,) int64 ascending, and (n,) float32 values that `pack_sparse` wrote.
 
     Raises:
         FrameError: the bytes are not such a body.
@@ -200,32 +200,32 @@ def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
     if n > d or 4 * n > len(reader):
         reader.fail(f"{n} entries are announced; d is {d} and {len(reader)} bytes are left")
     counts, domain = host.ints([n]), host.ints([0, d])
-    most = kernels.index_bytes_bound(counts, domain)
-    index = reader.index(counts, domain, domain, most)
+    max_bytes = kernels.index_bytes_bound(counts, domain)
+    index = reader.index(counts, domain, domain, max_bytes)
     return index, reader.floats(n, "values")
 
 
-def once(reader: Reader, asked: object, read: Callable[[], T]) -> T:
-    """Returns what `read` reads next; within `decoded_once` it reads the same bytes only once.
+def once(reader: Reader, arguments: object, read: Callable[[], T]) -> T:
+    """Returns `read()`. Inside `decoded_once`, the result is cached for the same bytes.
 
     Args:
-        reader: is moved past these bytes.
-        asked: all that the result depends on besides the bytes.
-        read: reads it from the reader.
+        reader: the reader, which is moved past the bytes even if the result is cached.
+        arguments: everything that the result depends on besides the bytes.
+        read: reads the result from the reader.
     """
-    known = _known.get()
-    if known is None:
+    cache = _cache.get()
+    if cache is None:
         return read()
     frame, left = reader.place
-    found = known.get((id(frame), left))
-    if found is not None and found.asked == asked:
-        reader.take(found.used, "body")
-        kept: T = found.value
-        return kept
+    entry = cache.get((id(frame), left))
+    if entry is not None and entry.arguments == arguments:
+        reader.take(entry.used, "body")
+        cached: T = entry.value
+        return cached
     value = read()
-    known[id(frame), left] = _Known(frame, asked, value, left - len(reader))
-    if len(known) > _MOST_KNOWN:
-        known.popitem(last=False)
+    cache[id(frame), left] = _CacheEntry(frame, arguments, value, left - len(reader))
+    if len(cache) > _CACHE_SIZE:
+        cache.popitem(last=False)
     return value
 
 
@@ -233,23 +233,25 @@ def once(reader: Reader, asked: object, read: Callable[[], T]) -> T:
 def decoded_once() -> Iterator[None]:
     """Inside this context a body that several workers of one process receive is decoded only once.
 
-    They must receive the same object, as in a simulation.
+    The workers must receive the same object, as in a simulation.
     """
-    token = _known.set(OrderedDict())
+    token = _cache.set(OrderedDict())
     try:
         yield
     finally:
-        _known.reset(token)
+        _cache.reset(token)
 
 
 @dataclass(frozen=True, eq=False)
-class _Known:
+class _CacheEntry:
     frame: object
     """Kept so that no other object can get its id."""
-    asked: object
+    arguments: object
     value: Any
     used: int
 
 
-_MOST_KNOWN = 2048
-_known: ContextVar[OrderedDict[tuple[int, int], _Known] | None] = ContextVar("known", default=None)
+_CACHE_SIZE = 2048
+_cache: ContextVar[OrderedDict[tuple[int, int], _CacheEntry] | None] = ContextVar(
+    "decoded_bodies", default=None
+)

@@ -1,9 +1,9 @@
-"""Bodies on a device: it encodes and decodes updates itself, so that only their bytes are copied.
+"""Encodes and decodes bodies on a device, so that only the encoded bytes are copied.
 
-The host waits once for its own update, and later once to learn whether the received ones are valid.
-Entropy codes and scales stay on the host: there are few scales, and a stream of codes offers few
-threads. Memory from which a device copies is pinned, so that the host need not wait for the copy;
-torch reuses such memory only after the copies from it are done.
+The host waits once for its own update, and later once to learn whether the received updates are
+valid. Entropy codes and scales stay on the host: there are few scales, and a stream of codes offers
+little parallelism. Host memory that a device copies from is pinned, so that the host need not wait
+for the copy; torch reuses such memory only after the copies from it are done.
 """
 
 from __future__ import annotations
@@ -25,32 +25,32 @@ from thinwire.kernels.gpu.index import AFTER, read_index, write_index
 from thinwire.kernels.gpu.quantization import mark_codes_above
 
 _expected: WeakKeyDictionary[Layout, int] = WeakKeyDictionary()
-"""Bytes that a layout's next index section will rarely exceed."""
+"""For each layout, a size in bytes that its next index section will rarely exceed."""
 
 
-def fetch_index_and_values(at: Layout, index: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
+def fetch_index_and_values(layout: Layout, index: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
     """Returns an update's index section and its values, on the host.
 
-    Only the device knows how long the section is. So as many bytes are copied as the last one had,
-    and some more. If that is too few, the rest follows, which takes a second wait.
+    Only the device knows the section's length. So the length of the previous section is copied,
+    plus a margin. If that is too little, copying the rest takes a second synchronization.
 
     Args:
-        at: the layout of the message.
+        layout: the layout of the message.
         index: (n,) int64, on a device.
         values: packed codes or float32, on the same device.
     """
-    room, size = write_index(index, at.counts, at.groups, at.domains)
-    expected = _expected.get(at, len(room))
-    near_size, near_values, section = host.together_to_cpu(size, values, room[:expected])
-    n = int(near_size)
+    buffer, size = write_index(index, layout.counts, layout.groups, layout.domains)
+    expected = _expected.get(layout, len(buffer))
+    host_size, host_values, section = host.together_to_cpu(size, values, buffer[:expected])
+    n = int(host_size)
     if n > len(section):
-        section = torch.cat([section, host.to_cpu(room[len(section) : n])])
-    _expected[at] = n + n // 32 + 64
-    return section[:n], near_values
+        section = torch.cat([section, host.to_cpu(buffer[len(section) : n])])
+    _expected[layout] = n + n // 32 + 64
+    return section[:n], host_values
 
 
 CODING = 4.5e-9
-"""Seconds in which one thread writes and reads one entropy code."""
+"""The seconds that one thread needs to write and read one entropy code."""
 
 
 def entropy_pays(rate: float, width: int) -> bool:
@@ -58,7 +58,7 @@ def entropy_pays(rate: float, width: int) -> bool:
 
     Args:
         rate: the link's speed in bytes per second.
-        width: bits of a code without entropy coding.
+        width: the number of bits per code without entropy coding.
     """
     return rate * CODING < threads() * width / 16
 
@@ -66,9 +66,9 @@ def entropy_pays(rate: float, width: int) -> bool:
 class DeviceReader(Reader):
     """Reads a body on its device, and returns tensors there.
 
-    Whether the bytes are valid is known only once the device has read them: `end` waits for that,
-    or `settle` does for many readers at once. Until then, keep nothing that depends on the bytes.
-    Whatever they are, nothing outside the body is read.
+    The bytes are known to be valid only once the device has read them. `end` waits for that, and
+    `settle` waits for many readers at once. Until then, keep nothing that depends on the bytes.
+    Even invalid bytes never cause a read outside the body.
 
     Args:
         body: the bytes.
@@ -79,32 +79,32 @@ class DeviceReader(Reader):
     def __init__(self, body: Bytes, where: str, device: torch.device) -> None:
         super().__init__(body, where)
         self._device = device
-        self._sent: Tensor | None = None
-        self._again: list[tuple[int, Callable[[Reader], Any]]] = []
+        self._uploaded: Tensor | None = None
+        self._device_reads: list[tuple[int, Callable[[Reader], Any]]] = []
 
     @property
-    def _there(self) -> Tensor:
+    def _device_body(self) -> Tensor:
         """The whole body on the device, followed by zeros."""
-        if self._sent is None:
+        if self._uploaded is None:
             size = len(self._view)
             padded = host.pinned((size + AFTER + 7) // 8 * 8)
             padded[:size] = as_tensor(self._view, 1)
             padded[size:] = 0
-            self._sent = host.to_device(padded, self._device)
-        return self._sent
+            self._uploaded = host.to_device(padded, self._device)
+        return self._uploaded
 
-    def _cell(self) -> Tensor:
+    def _error_flag(self) -> Tensor:
         if self.broken is None:
             self.broken = torch.zeros(1, dtype=torch.int32, device=self._device)
         return self.broken
 
     def index(self, counts: Tensor, groups: Tensor, domains: Tensor, most: int) -> Tensor:
-        begin, cut = self._at, (counts, groups, domains)
-        self._again.append((begin, lambda reader: reader.index(*cut, most)))
-        near = as_tensor(self._view[begin : begin + most], VALUE)
-        found = read_index(near, self._there.view(torch.int64), begin, *cut, self._cell())
+        begin, grouping = self._at, (counts, groups, domains)
+        self._device_reads.append((begin, lambda reader: reader.index(*grouping, most)))
+        host_bytes = as_tensor(self._view[begin : begin + most], VALUE)
+        found = read_index(host_bytes, self._device_body.view(torch.int64), begin, *grouping, self._error_flag())
         if found is None:
-            return super().index(*cut, most)
+            return super().index(*grouping, most)
         index, used = found
         self.take(used, "index section")
         return index
@@ -113,7 +113,7 @@ class DeviceReader(Reader):
         begin = self._at
         self.floats(n, what)
         # A copy, since a float32 must be aligned, and these bytes may not be.
-        return self._there[begin : self._at].clone().view(torch.float32)
+        return self._device_body[begin : self._at].clone().view(torch.float32)
 
     def codes(self, n: int, width: int, top: int, what: str) -> Tensor:
         begin, size = self._at, kernels.packed_bytes(n, width)
@@ -122,11 +122,11 @@ class DeviceReader(Reader):
         end = as_tensor(self._view[last : begin + size], 1)
         if size > len(self) or kernels.active().largest_code(end, n - whole, width) < 0:
             return super().codes(n, width, top, what)  # It raises an error that says what is wrong.
-        self._again.append((begin, lambda reader: reader.codes(n, width, top, what)))
+        self._device_reads.append((begin, lambda reader: reader.codes(n, width, top, what)))
         self.take(size, what)
-        packed = self._there[begin : begin + size]
+        packed = self._device_body[begin : begin + size]
         if top < (1 << width) - 1:
-            mark_codes_above(packed, n, width, top, self._cell())
+            mark_codes_above(packed, n, width, top, self._error_flag())
         return packed
 
     def coded(self, n: int, width: int, top: int, what: str) -> Tensor:
@@ -137,12 +137,12 @@ class DeviceReader(Reader):
         return self.codes(n, width, top, what)
 
     def end(self, later: list[Reader] | None = None) -> None:
-        self._sent = None  # Codes are views of it, and keep it for as long as they need it.
+        self._uploaded = None  # Codes are views of this tensor, and keep it alive if needed.
         super().end(later)
 
     def refuse(self) -> None:
         on_host = Reader(self._view, self.where)
-        for at, read in self._again:
-            on_host._at = at
+        for offset, read in self._device_reads:
+            on_host._at = offset
             read(on_host)
         self.fail("the device cannot read it, but the host can: try thinwire doctor --gpu")

@@ -1,4 +1,4 @@
-"""Frames: a header of 26 bytes with what follows and where it belongs, then the body.
+"""Frames: a 26-byte header with the body's kind, address and checksum, followed by the body.
 
 FORMAT.md beside this file defines every byte.
 """
@@ -19,7 +19,7 @@ from thinwire.transport.ranks.private import MAGIC as ENCRYPTED_MAGIC
 MAGIC = b"tw"
 VERSION = 4
 READ = (3, VERSION)
-"""Versions that can be read: a hub's journal holds frames as they were received."""
+"""The frame versions that can be read, since a hub's journal stores frames as received."""
 HEADER = 26
 _LAYOUT = struct.Struct("<2sBBIIHHIHI")
 _START = struct.Struct("<2sBBIIHHIH")
@@ -27,7 +27,7 @@ CHECKED = _START.size
 """Bytes of the header that the checksum covers, together with the body."""
 MAX_BODY = (1 << 48) - 1
 LARGE = 1 << 20
-"""From this many bytes on, new memory costs more than writing into it."""
+"""From this many bytes on, allocating new memory costs more than filling it."""
 FREE_PARTS = 0xFFE0
 """Parts below this number are for pieces of the parameters; the others have fixed meanings."""
 BUFFER_PART = 0xFFFF
@@ -45,7 +45,7 @@ CALLED = 1 << 31
 
 
 class Kind(IntEnum):
-    """What a frame's body holds."""
+    """The kind of content in a frame's body."""
 
     HELLO = 1
     """A worker's settings, before anything else (JSON)."""
@@ -60,25 +60,25 @@ class Kind(IntEnum):
     ALARM = 6
     """Sent instead of a message: this worker holds a NaN or an infinity (in which tensor)."""
     REFUSAL = 7
-    """Sent instead of a reply: the round failed, and because of whose values."""
+    """Sent instead of a reply: the round failed, with the reason and the responsible ranks."""
     SILENCE = 8
     """Sent instead of a message: this worker has too little to send."""
     REPAIR_REQUEST = 10
-    """A message that also asks the neighbours to send their replicas with their next ones."""
+    """An update that also asks the neighbours to send their replicas with their next updates."""
     NUMBER = 9
     """One float64 that all workers must agree on."""
     ANCHOR = 11
-    """A hub's or a master's model for one worker, as a change of the one that worker holds."""
+    """A hub's or a master's model for one worker, as a change to the model that the worker has."""
     CHANGED = 12
     """Sent instead of a message: the program has changed this worker's model."""
     MEAN = 13
     """An owner's compressed mean of a piece of the model."""
     PARTS = 14
-    """The compressed message of a worker whose ranks have each compressed their own entries."""
+    """The compressed message of a worker whose ranks have each compressed their own shard."""
 
 
 TIMELESS = (Kind.HELLO, Kind.VERDICT)
-"""Kinds that every version can read, so that ranks of different versions can report it."""
+"""The kinds that every version can read, so that ranks can report a version mismatch."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class Address:
         run: the run's 32-bit fingerprint; 0 before the ranks have agreed on it.
         round: the round number.
         rank: the sender.
-        part: which of several messages of that round.
+        part: distinguishes several messages of the same round.
     """
 
     run: int
@@ -119,15 +119,15 @@ def seal_pooled(kind: Kind, address: Address, *body: Bytes) -> Bytes:
     if n < LARGE:
         return seal(kind, address, *body)
     # The body starts on a cache line, so that its values can be read in place.
-    frame, at = large(n + LINE)[-HEADER % LINE :][:n].data, 0
+    frame, offset = large(n + LINE)[-HEADER % LINE :][:n].data, 0
     for piece in (header(kind, address, body), *body):
-        frame[at : at + len(piece)] = piece
-        at += len(piece)
+        frame[offset : offset + len(piece)] = piece
+        offset += len(piece)
     return frame
 
 
 def header(kind: Kind, address: Address, body: tuple[Bytes, ...]) -> bytes:
-    """Returns the 26 bytes that stand before a body, which is given in pieces."""
+    """Returns the 26-byte header for a body that is given in pieces."""
     a, n = address, sum(len(piece) for piece in body)
     head = checked_head(kind, a.run, a.round, a.rank, a.part, n)
     checksum = crc32(head)
@@ -139,7 +139,7 @@ def header(kind: Kind, address: Address, body: tuple[Bytes, ...]) -> bytes:
 def checked_head(kind: Kind, run: int, round: int, rank: int, part: int, n: int) -> bytes:
     """Returns the 22 header bytes before the checksum, for a body of n bytes."""
     if n > MAX_BODY:
-        raise ConfigError(f"a frame's body holds at most {MAX_BODY} bytes; this one {n}")
+        raise ConfigError(f"a frame's body holds at most {MAX_BODY} bytes, but this one has {n}")
     return _START.pack(
         MAGIC, VERSION, kind, run, round & 0xFFFFFFFF, rank, part, n & 0xFFFFFFFF, n >> 32
     )

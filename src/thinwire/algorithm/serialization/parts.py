@@ -1,7 +1,7 @@
-"""An update in parts: each rank of a worker has compressed its own entries of every tensor.
+"""An update in parts: each rank of a sharded worker has compressed its own shard of every tensor.
 
-The frame says which entries each part covers, so a worker with other ranks can read it, too.
-FORMAT.md defines its bytes.
+The frame says which elements each part covers, so a worker that is sharded differently can read it,
+too. FORMAT.md defines its bytes.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 
 Box = tuple[tuple[int, int], ...]
-"""Some entries of a tensor: where they begin and end along each axis. A scalar has one axis."""
+"""A rectangular part of a tensor: its start and end along each axis. A scalar has one axis."""
 _DIGITS = 7
-"""The most bytes of a number, with seven bits in each."""
+"""The maximum number of bytes in a LEB128 number, with seven bits in each."""
 
 
 @dataclass(frozen=True, eq=False)
 class Sharding:
-    """Says which entries of each tensor each rank of a worker compresses.
+    """Says which elements of each tensor each rank of a worker compresses.
 
     Args:
         whole: the model's tensors.
@@ -53,15 +53,15 @@ class Sharding:
         """Returns the sharding in which each rank has these boxes.
 
         Raises:
-            FrameError: they do not hold each entry once.
+            FrameError: the boxes do not cover each element exactly once.
         """
         if len(boxes) == 1:
             return Sharding.undivided(whole)
-        # Most tensors are cut like some other one.
+        # Most tensors are split like some other tensor, so each distinct split is stored once.
         numbers: dict[tuple[Box, ...], int] = {}
         picks = [numbers.setdefault(cut, len(numbers)) for cut in zip(*boxes, strict=True)]
         cuts = ([len(cut[0]), *(n for box in cut for ends in box for n in ends)] for cut in numbers)
-        return _parsed(b"".join(map(_written, ([len(boxes), len(numbers)], *cuts, picks))), whole)
+        return _parsed(b"".join(map(_encode_numbers, ([len(boxes), len(numbers)], *cuts, picks))), whole)
 
     @staticmethod
     @lru_cache(maxsize=16)
@@ -70,28 +70,28 @@ class Sharding:
         return Sharding(whole, (tuple(tuple((0, n) for n in s or (1,)) for s in whole.shapes),))
 
     def spans(self, part: int) -> Spans:
-        """Returns the layout of one rank's entries, as its compressor sees them."""
+        """Returns the names and shapes of one rank's shards, as its compressor sees them."""
         return self.whole if len(self) == 1 else _spans(self, part)
 
-    def needed_by(self, own: Sharding, rank: int) -> tuple[int, ...]:
-        """Returns the parts that have entries of one rank in another sharding."""
-        return _needed(self, own, rank)
+    def needed_by(self, receiver: Sharding, rank: int) -> tuple[int, ...]:
+        """Returns the parts that overlap the shard of `rank` in the receiver's sharding."""
+        return _needed(self, receiver, rank)
 
 
 def shape_of(box: Box) -> tuple[int, ...]:
-    """Returns the number of a box's entries along each axis."""
+    """Returns the number of a box's elements along each axis."""
     return tuple(high - low for low, high in box)
 
 
 def overlap(one: Box, other: Box) -> Box | None:
-    """Returns the entries that are in both boxes; None if there are none.
+    """Returns the intersection of two boxes; None if it is empty.
 
     Example:
         >>> overlap(((0, 3), (0, 2)), ((2, 5), (0, 2))), overlap(((0, 2),), ((2, 5),))
         (((2, 3), (0, 2)), None)
     """
-    both = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
-    return both if all(low < high for low, high in both) else None
+    intersection = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
+    return intersection if all(low < high for low, high in intersection) else None
 
 
 @lru_cache(maxsize=256)
@@ -104,9 +104,9 @@ def _spans(sharding: Sharding, part: int) -> Spans:
 
 
 @lru_cache(maxsize=1024)
-def _needed(theirs: Sharding, own: Sharding, rank: int) -> tuple[int, ...]:
-    mine = own.boxes[rank]
-    return tuple(n for n, boxes in enumerate(theirs.boxes) if any(map(overlap, boxes, mine)))
+def _needed(sender: Sharding, receiver: Sharding, rank: int) -> tuple[int, ...]:
+    rank_boxes = receiver.boxes[rank]
+    return tuple(n for n, boxes in enumerate(sender.boxes) if any(map(overlap, boxes, rank_boxes)))
 
 
 @lru_cache(maxsize=64)
@@ -115,7 +115,7 @@ def _parsed(text: bytes, whole: Spans) -> Sharding:
     reader, cuts = Reader(text, "its sharding"), []
     ranks, count = _numbers(reader, 2)
     if not 2 <= ranks <= len(text):
-        reader.fail(f"it cannot be of {ranks} ranks")
+        reader.fail(f"a count of {ranks} ranks is not valid")
     for _ in range(count):
         axes = _number(reader)
         cuts.append(np.array(_numbers(reader, 2 * axes * ranks), np.int64).reshape(ranks, axes, 2))
@@ -123,20 +123,20 @@ def _parsed(text: bytes, whole: Spans) -> Sharding:
     reader.end()
     boxes = {}
     for pick, shape in dict.fromkeys(pairs):
-        if pick >= count or not _hold_each_once(cuts[pick], shape or (1,)):
+        if pick >= count or not _is_partition(cuts[pick], shape or (1,)):
             reader.fail(f"the parts of a tensor of shape {shape} do not hold each entry once")
         boxes[pick] = [tuple(map(tuple, box)) for box in cuts[pick].tolist()]
     return Sharding(whole, tuple(zip(*(boxes[pick] for pick, _ in pairs), strict=True)), text)
 
 
-def _hold_each_once(ends: NDArray[np.int64], shape: tuple[int, ...]) -> bool:
-    """Returns whether boxes, given as (ranks, axes, 2), hold each entry of a tensor once."""
+def _is_partition(ends: NDArray[np.int64], shape: tuple[int, ...]) -> bool:
+    """Returns whether boxes, given as (ranks, axes, 2), cover each element exactly once."""
     low, high = ends[..., 0], ends[..., 1]
     if ends.shape[1] != len(shape) or (high < low).any() or (high > shape).any():
         return False
-    shared = (np.maximum(low[:n], low[n]) < np.minimum(high[:n], high[n]) for n in range(len(ends)))
-    are_apart = not any(along.all(1).any() for along in shared)
-    return are_apart and sum(map(prod, (high - low).tolist())) == prod(shape)
+    overlaps = (np.maximum(low[:n], low[n]) < np.minimum(high[:n], high[n]) for n in range(len(ends)))
+    are_disjoint = not any(by_axis.all(1).any() for by_axis in overlaps)
+    return are_disjoint and sum(map(prod, (high - low).tolist())) == prod(shape)
 
 
 @dataclass(frozen=True, eq=False)
@@ -144,8 +144,8 @@ class UpdateParts:
     """The content of an update's frame.
 
     Args:
-        sharding: its sender's.
-        bodies: the payload of each part, by its number; a rank gets only those that it needs.
+        sharding: the sender's sharding.
+        bodies: the payload of each part, by its number; a rank gets only the parts that it needs.
     """
 
     sharding: Sharding
@@ -171,27 +171,28 @@ class UpdateParts:
         reader.end()
         return UpdateParts(sharding, dict(enumerate(bodies)))
 
-    def needed_by(self, own: Sharding, rank: int) -> UpdateParts:
-        """Returns it without the parts of which a rank of another sharding has no entry."""
-        numbers = self.sharding.needed_by(own, rank)
+    def needed_by(self, receiver: Sharding, rank: int) -> UpdateParts:
+        """Returns only the parts that overlap the shard of `rank` in the receiver's sharding."""
+        numbers = self.sharding.needed_by(receiver, rank)
         return UpdateParts(self.sharding, {n: self.bodies[n] for n in numbers})
 
     def seal(self, address: Address) -> bytes:
-        """Returns its frame: an UPDATE from a worker of one rank, else PARTS."""
+        """Returns the frame for these parts: an UPDATE from a worker of one rank, else PARTS."""
         text, bodies = self.sharding.text, self.bodies
-        each = [bodies.get(n, b"") for n in range(len(self.sharding))]
+        ordered = [bodies.get(n, b"") for n in range(len(self.sharding))]
         if not text:
-            return seal(Kind.UPDATE, address, *each)
+            return seal(Kind.UPDATE, address, *ordered)
         return seal(
-            Kind.PARTS, address, _written([len(text)]), text, _written(map(len, each)), *each
+            Kind.PARTS, address, _encode_numbers([len(text)]), text, _encode_numbers(map(len, ordered)), *ordered
         )
 
 
-def _written(numbers: Iterable[int]) -> bytes:
+def _encode_numbers(numbers: Iterable[int]) -> bytes:
     """Returns these numbers in LEB128.
 
     Example:
-        >>> _numbers(Reader(_written([5, 300]), "two numbers"), 2), len(_written([5, 300]))
+        >>> encoded = _encode_numbers([5, 300])
+        >>> _numbers(Reader(encoded, "two numbers"), 2), len(encoded)
         ([5, 300], 3)
     """
     written = bytearray()

@@ -15,14 +15,14 @@ from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 
 VALUE = 4
-"""Bytes of a value, and of a scale."""
+"""The size in bytes of a value, and of a scale."""
 
 
 @dataclass(frozen=True, eq=False)
 class Floats:
     """Float32 values in a frame, read slice by slice.
 
-    Torch needs bytes that are aligned and writable, so a whole tensor of them would be a copy.
+    Torch needs aligned, writable bytes, so a single tensor of all values would be a copy.
     """
 
     data: memoryview
@@ -30,14 +30,14 @@ class Floats:
     def __len__(self) -> int:
         return len(self.data) // VALUE
 
-    def __getitem__(self, at: slice) -> Tensor:
-        low, high, _ = at.indices(len(self))
+    def __getitem__(self, elements: slice) -> Tensor:
+        low, high, _ = elements.indices(len(self))
         return as_tensor(self.data[VALUE * low : VALUE * high], VALUE).view(torch.float32)
 
     def copy_to(self, vector: Tensor) -> Tensor:
         """Overwrites a vector of the same length, on any device, and returns it."""
-        for at in flat.cuts(len(self)):
-            vector[at] = host.to_device(self[at], vector.device)
+        for chunk in flat.cuts(len(self)):
+            vector[chunk] = host.to_device(self[chunk], vector.device)
         return vector
 
 
@@ -50,7 +50,7 @@ class Reader:
     """
 
     broken: Tensor | None = None
-    """If a device reads the body: a cell there that becomes nonzero if it finds the body broken."""
+    """If a device reads the body: a flag on that device, which is set if the body is broken."""
 
     def __init__(self, body: Bytes, where: str) -> None:
         self._view = memoryview(body)
@@ -87,8 +87,8 @@ class Reader:
     def many_floats(self, n: int, what: str) -> Floats:
         """Does the same as `floats` for values of a model's size, which stay in their frame."""
         values = Floats(self.take(4 * n, what))
-        for at in flat.cuts(n):
-            Reader(values.data[4 * at.start :], self.where).floats(at.stop - at.start, what)
+        for chunk in flat.cuts(n):
+            Reader(values.data[4 * chunk.start :], self.where).floats(chunk.stop - chunk.start, what)
         return values
 
     def values(self, n: int, what: str) -> Tensor:
@@ -116,8 +116,8 @@ class Reader:
 
     def coded(self, n: int, width: int, top: int, what: str) -> Tensor:
         """Returns the next n codes, packed; a first byte says whether they are entropy-coded."""
-        most = 1 + kernels.packed_bytes(n, width)
-        rest = as_tensor(self._view[self._at : self._at + most], VALUE)
+        max_bytes = 1 + kernels.packed_bytes(n, width)
+        rest = as_tensor(self._view[self._at : self._at + max_bytes], VALUE)
         packed, used, problem = kernels.active().decode_codes(rest, n, width, top)
         if packed is None:
             self.fail(problem)
@@ -128,8 +128,8 @@ class Reader:
         """Raises an error if bytes are left over, or if the device finds the body broken.
 
         Args:
-            later: if the device still has to report, this reader is added here instead, for
-                `settle` to wait for.
+            later: if the device has not finished validating, this reader is appended to the list
+                instead of waiting. Pass the list to `settle`.
         """
         if len(self):
             self.fail(f"{len(self)} bytes are left over")
@@ -137,7 +137,7 @@ class Reader:
             settle([self]) if later is None else later.append(self)
 
     def refuse(self) -> None:
-        """Raises the FrameError that a device has found; a reader on the host raises it at once."""
+        """Raises the FrameError that a device has found; a host reader has raised it already."""
 
     def fail(self, problem: str) -> NoReturn:
         """Raises a FrameError that names this frame."""
@@ -145,7 +145,7 @@ class Reader:
 
 
 def settle(readers: Sequence[Reader], *more: Tensor) -> list[Tensor]:
-    """Waits until the devices have read these bodies, once for all of them.
+    """Waits until the device has validated these bodies, with one synchronization for all.
 
     Args:
         readers: readers on one device.
@@ -157,12 +157,12 @@ def settle(readers: Sequence[Reader], *more: Tensor) -> list[Tensor]:
     Raises:
         FrameError: one of the bodies is broken.
     """
-    waited = [(reader, reader.broken) for reader in readers if reader.broken is not None]
-    brought = host.together_to_cpu(*(cell for _, cell in waited), *more) if waited or more else []
-    for (reader, _), cell in zip(waited, brought, strict=False):
-        if int(cell):
+    flags = [(reader, reader.broken) for reader in readers if reader.broken is not None]
+    on_host = host.together_to_cpu(*(flag for _, flag in flags), *more) if flags or more else []
+    for (reader, _), flag in zip(flags, on_host, strict=False):
+        if int(flag):
             reader.refuse()
-    return brought[len(waited) :]
+    return on_host[len(flags) :]
 
 
 def as_tensor(data: Bytes, size: int = 8) -> Tensor:
@@ -170,7 +170,7 @@ def as_tensor(data: Bytes, size: int = 8) -> Tensor:
 
     Args:
         data: the bytes.
-        size: the size of the values as which they will be viewed.
+        size: the size in bytes of the dtype as which the bytes will be viewed.
     """
     if not len(data):
         return host.empty(0, torch.uint8)

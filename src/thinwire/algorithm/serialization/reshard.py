@@ -3,8 +3,8 @@
     their parts    | 0     | 1     | 2     |          of one tensor
     this rank          | own entries |                from parts 0 and 1
 
-Only the rows that this rank holds are decoded, a tile at a time. The result has a value for every
-entry, most of them zero; adding it gives the same bits as adding the sent entries alone.
+Only the rows that this rank holds are decoded, a tile at a time. The result is dense, and mostly
+zero; adding it gives the same bits as adding only the sent elements.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from thinwire.kernels import Entries
 
 @dataclass(frozen=True, eq=False)
 class Resharded:
-    """Stands for an `Update` of this rank's entries.
+    """Another worker's update, restricted to this rank's elements; behaves like an `Update`.
 
     Args:
         parts: the parts of the other worker's update that this rank needs, by their number.
-        theirs: how that worker divides the model.
-        own: how this one does.
-        rank: this rank's number in it.
-        device: where the parts are.
+        theirs: the other worker's sharding.
+        own: this worker's sharding.
+        rank: this rank's number in `own`.
+        device: the device of the parts.
     """
 
     slices: ClassVar[tuple[Slice, ...]] = ()
@@ -49,7 +49,7 @@ class Resharded:
 
     @property
     def kept(self) -> int:
-        """How many values `entries` yields in all."""
+        """The total number of values that `entries` yields."""
         return self.own.spans(self.rank).d
 
     def entries(self, cuts: Sequence[int]) -> Iterator[Entries]:
@@ -89,22 +89,22 @@ class _Rows(NamedTuple):
 
 
 class _View(NamedTuple):
-    """Some entries of these rows."""
+    """A box of elements within `rows`."""
 
     rows: _Rows
     box: Box
 
     def of(self, vector: Tensor, first: int) -> Tensor:
-        """Returns them in a piece of the rank's vector that begins at `first`."""
+        """Returns the box as a view of `vector`, the part of a rank's vector from `first` on."""
         rows = self.rows
-        held = vector[rows.low - first : rows.high - first].view(shape_of(rows.box))
+        row_values = vector[rows.low - first : rows.high - first].view(shape_of(rows.box))
         pairs = zip(self.box, rows.box, strict=True)
-        return held[tuple(slice(a - start, b - start) for (a, b), (start, _) in pairs)]
+        return row_values[tuple(slice(a - start, b - start) for (a, b), (start, _) in pairs)]
 
 
 @dataclass
 class _Read:
-    """The entries low:high of one part, and from where in them to where in a tile they go."""
+    """The elements low:high of one part, and the (source, target) copies into a tile."""
 
     part: int
     low: int
@@ -113,7 +113,7 @@ class _Read:
 
 
 class _Tile(NamedTuple):
-    """This rank's entries low:high, which are whole rows, and the reads that fill them."""
+    """This rank's elements low:high, which are whole rows, and the reads that fill them."""
 
     low: int
     high: int
@@ -121,38 +121,38 @@ class _Tile(NamedTuple):
 
 
 @lru_cache(maxsize=32)
-def _tiles(theirs: Sharding, own: Sharding, rank: int, cuts: tuple[int, ...]) -> list[_Tile]:
+def _tiles(sender: Sharding, receiver: Sharding, rank: int, cuts: tuple[int, ...]) -> list[_Tile]:
     tiles = []
     for low, high in pairwise(cuts):
-        held = list(_rows_between(own, rank, low, high))
+        tile_rows = list(_rows_between(receiver, rank, low, high))
         reads = [
-            read for part in theirs.needed_by(own, rank) for read in _reads(theirs, part, held)
+            read for part in sender.needed_by(receiver, rank) for read in _reads(sender, part, tile_rows)
         ]
-        tiles.append(_Tile(held[0][1].low, held[-1][1].high, reads))
+        tiles.append(_Tile(tile_rows[0][1].low, tile_rows[-1][1].high, reads))
     return tiles
 
 
-def _rows_between(own: Sharding, rank: int, low: int, high: int) -> Iterator[tuple[int, _Rows]]:
-    """Yields each tensor that has some of a rank's entries low:high, and the rows with these."""
-    starts = own.spans(rank).offsets
+def _rows_between(sharding: Sharding, rank: int, low: int, high: int) -> Iterator[tuple[int, _Rows]]:
+    """Yields (tensor index, rows) for the rows that contain a rank's elements low:high."""
+    starts = sharding.spans(rank).offsets
     for t in range(bisect_right(starts, low) - 1, bisect_left(starts, high)):
         if starts[t] < starts[t + 1]:
-            box, axis = own.boxes[rank][t], flat.row_axis(own.whole.shapes[t])
+            box, axis = sharding.boxes[rank][t], flat.row_axis(sharding.whole.shapes[t])
             begin, row = box[axis][0], prod(shape_of(box[axis + 1 :]))
             a, b = max(low, starts[t]) - starts[t], min(high, starts[t + 1]) - starts[t]
             yield t, _Rows(starts[t], box).between(axis, begin + a // row, begin - (-b // row))
 
 
-def _reads(theirs: Sharding, part: int, held: Sequence[tuple[int, _Rows]]) -> list[_Read]:
-    """Returns what to decode of a part for these rows; neighbouring entries are one read."""
+def _reads(sender: Sharding, part: int, tile_rows: Sequence[tuple[int, _Rows]]) -> list[_Read]:
+    """Returns the ranges of a part to decode for these rows; adjacent ranges are merged."""
     reads: list[_Read] = []
-    for t, rows in held:
-        box, axis = theirs.boxes[part][t], flat.row_axis(theirs.whole.shapes[t])
-        if (both := overlap(box, rows.box)) is None:
+    for t, rows in tile_rows:
+        box, axis = sender.boxes[part][t], flat.row_axis(sender.whole.shapes[t])
+        if (intersection := overlap(box, rows.box)) is None:
             continue
-        source = _Rows(theirs.spans(part).offsets[t], box).between(axis, *both[axis])
+        source = _Rows(sender.spans(part).offsets[t], box).between(axis, *intersection[axis])
         if not reads or reads[-1].high != source.low:
             reads.append(_Read(part, source.low, source.low, []))
         reads[-1].high = source.high
-        reads[-1].copies.append((_View(source, both), _View(rows, both)))
+        reads[-1].copies.append((_View(source, intersection), _View(rows, intersection)))
     return reads

@@ -22,7 +22,7 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
 
     Args:
         frame: the frame as it was sent.
-        compressor: the operator that made its payload.
+        compressor: the compressor that produced the frame's payload.
         spans: the tensors that the payload covers; for a frame of PARTS, the whole ones.
 
     Raises:
@@ -45,32 +45,32 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
     if kind_of(frame) == Kind.PARTS:
         sent = UpdateParts.read(frame, address_of(frame), spans)
         bodies = [(body, sent.sharding.spans(number)) for number, body in sent.bodies.items()]
-    found = dict.fromkeys(CLASSES, 0)
-    for body, own in bodies:
+    sizes = dict.fromkeys(CLASSES, 0)
+    for body, body_spans in bodies:
         reader = Reader(body, "frame")
-        runs = slices_of(compressor, own, slice_bytes(own.d, host.CPU), 1)
+        runs = slices_of(compressor, body_spans, slice_bytes(body_spans.d, host.CPU), 1)
         for parts in runs:
-            for name, nbytes in _of_run(reader, parts, parts is runs[-1]).items():
-                found[name] += nbytes
-    return found | {"header": len(frame) - sum(found.values())}
+            for name, nbytes in _run_sections(reader, parts, parts is runs[-1]).items():
+                sizes[name] += nbytes
+    return sizes | {"header": len(frame) - sum(sizes.values())}
 
 
-def _of_run(reader: Reader, parts: tuple[Slice, ...], last: bool) -> dict[str, int]:
+def _run_sections(reader: Reader, parts: tuple[Slice, ...], last: bool) -> dict[str, int]:
     """Returns the sections of the next run of tensors; decodes only what their lengths need."""
     C = parts[0].run.compressor
-    at, quantizer = C.layout(parts[0].run.spans), C.quantizer
-    left, scale = len(reader), 4 * quantizer.scales * at.n_blocks
+    layout, quantizer = C.layout(parts[0].run.spans), C.quantizer
+    left, scale = len(reader), 4 * quantizer.scales * layout.n_blocks
     if not C.sparsifier.sends_index:
         index = 0
     elif last and not (quantizer.scales and quantizer.coding == "smallest"):
-        packed = kernels.packed_bytes(at.n_codes, quantizer.width) if quantizer.scales else 0
-        index = left - scale - (packed or 4 * at.kept)
+        packed = kernels.packed_bytes(layout.n_codes, quantizer.width) if quantizer.scales else 0
+        index = left - scale - (packed or 4 * layout.kept)
     else:
         for part in parts:
             read_places(reader, part, host.CPU)
         index = left - len(reader)
     if not last:
-        read_values(reader, C, at, host.CPU)
+        read_values(reader, C, layout, host.CPU)
         left -= len(reader)
     value = left - index - scale
     if min(index, value) < 0:

@@ -22,11 +22,11 @@ from thinwire.errors import FrameError
 
 B = TypeVar("B", bytes, memoryview)
 Layers = dict[int, Tensor]
-"""By a layer's number: its statistics, one after another, as float32 on the host."""
+"""Each layer's concatenated statistics, as float32 on the host, by the layer's number."""
 
 
 def max_statistics_bytes(sizes: Sequence[int]) -> int:
-    """Returns the length of the frame with all layers, which have so many entries each."""
+    """Returns the size in bytes of a frame with all layers, given their numbers of elements."""
     return HEADER + _mask_bytes(sizes) + 4 * sum(sizes)
 
 
@@ -48,12 +48,12 @@ def unpack_layers(reader: Reader, sizes: Sequence[int]) -> Layers:
         return {}
     mask = int.from_bytes(reader.take(_mask_bytes(sizes), "layers"), "little")
     if not 0 < mask < 1 << len(sizes):
-        reader.fail(f"its statistics are of none of the model's {len(sizes)} layers, or of others")
-    there = [number for number in range(len(sizes)) if mask >> number & 1]
-    lengths = [sizes[number] for number in there]
+        reader.fail(f"its layer mask is empty, or names a layer beyond the model's {len(sizes)}")
+    numbers = [number for number in range(len(sizes)) if mask >> number & 1]
+    lengths = [sizes[number] for number in numbers]
     values = reader.floats(sum(lengths), "statistics").clone()
     reader.end()
-    return dict(zip(there, values.split_with_sizes(lengths), strict=True))
+    return dict(zip(numbers, values.split_with_sizes(lengths), strict=True))
 
 
 def seal_layers(layers: Layers, sizes: Sequence[int], run: int, round: int, rank: int) -> bytes:
@@ -62,7 +62,7 @@ def seal_layers(layers: Layers, sizes: Sequence[int], run: int, round: int, rank
 
 
 def unseal_layers(frame: Bytes, sizes: Sequence[int], run: int, round: int, rank: int) -> Layers:
-    """Returns the layers in a frame; no bytes at all hold none.
+    """Returns the layers in a frame; an empty frame has no layers.
 
     Raises:
         FrameError: the frame is broken, or has another address.

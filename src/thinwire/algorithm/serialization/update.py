@@ -1,7 +1,7 @@
-"""Update: a message's content in little more memory than its bytes, decoded piece by piece.
+"""Update: a message's content, stored in little more than its bytes and decoded piece by piece.
 
-Its values stay packed codes. The places of its entries stay decoded only if that takes little
-memory; otherwise their bytes are kept, and read again when they are needed.
+The values stay packed as codes. The positions of the kept elements, called *places*, stay decoded
+only if that takes little memory. Otherwise their bytes are kept, and decoded again when needed.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from thinwire.kernels import Entries, masks
 from thinwire.kernels.conventions import ALL_OR_NONE, BITMAP
 
 ROOM = 0.85
-"""Bytes for each entry of a vector that the decoded places of all its updates may take."""
+"""The memory budget for the decoded places of all updates, in bytes per element of the vector."""
 BITMAP_FROM = 4
-"""A mask is sent as it is if at least one entry in so many is kept. Gaps could save an eighth of
-the update at most, and take ten times as long to write and read."""
+"""A mask is sent as a bitmap if at least 1/BITMAP_FROM of the elements are kept. Encoding gaps
+would save at most an eighth of the update, and take ten times as long to write and read."""
 
 Places = Tensor | Bytes | None
-"""Which entries of a slice are kept: an index of int64, a mask of uint8 on the host, the index
-section that holds one of them, or None for all."""
+"""The kept elements of a slice: an int64 index, a uint8 mask on the host, the index section that
+encodes one of these, or None for all elements."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,10 +43,10 @@ class Update:
     """One worker's compressed update.
 
     Args:
-        compressor: the operator that made it.
-        payload: its values; it has no index.
-        slices: of the vector, in order.
-        places: for each slice.
+        compressor: the compressor that produced the update.
+        payload: the update's values, without an index.
+        slices: the slices of the vector, in order.
+        places: the kept elements of each slice.
     """
 
     compressor: Compressor
@@ -65,51 +65,51 @@ class Update:
 
     @property
     def kept(self) -> int:
-        """How many entries it has."""
+        """The number of elements that the update keeps."""
         return self.payload.layout.kept
 
     def entries(self, cuts: Sequence[int]) -> Iterator[Entries]:
-        """Yields the decoded entries from each cut to the next.
+        """Yields the decoded elements between each pair of consecutive offsets in `cuts`.
 
         Args:
-            cuts: ascending from 0 to d; every slice begins at one of them.
+            cuts: ascending offsets from 0 to d, which include the start of every slice.
         """
-        at = 0
+        first = 0
         for part, places in zip(self.slices, self.places, strict=True):
-            end = at
+            end = first
             while cuts[end] < part.high:
                 end += 1
-            if end > at:
-                own = cuts[at : end + 1]
-                yield from starmap(self._decoder(part, places, own), pairwise(own))
-            at = end
+            if end > first:
+                slice_cuts = cuts[first : end + 1]
+                yield from starmap(self._decoder(part, places, slice_cuts), pairwise(slice_cuts))
+            first = end
 
     def vectors(self, ranges: Sequence[tuple[int, int]]) -> Iterator[Tensor]:
-        """Yields the entries low:high of each range as a vector, with zeros where none was sent.
+        """Yields the elements low:high of each range as a vector, with zeros where none was sent.
 
         Args:
             ranges: in order; two may overlap only inside one tensor.
         """
-        edges, device = {edge for each in ranges for edge in each}, self.payload.device
+        edges, device = {edge for extent in ranges for edge in extent}, self.payload.device
         slices, add = zip(self.slices, self.places, strict=True), kernels.active(device).add_entries
         (part, places), decode = next(slices), None
         for low, high in ranges:
-            vector, at = host.zeros(high - low, device), low
-            while at < high:
-                while part.high <= at:
+            vector, position = host.zeros(high - low, device), low
+            while position < high:
+                while part.high <= position:
                     (part, places), decode = next(slices), None
                 if decode is None:
                     inside = sorted(edge for edge in edges if part.low < edge < part.high)
                     decode = self._decoder(part, places, [part.low, *inside, part.high])
                 end = min(high, part.high)
-                add(vector[at - low : end - low], decode(at, end), 1.0)
-                at = end
+                add(vector[position - low : end - low], decode(position, end), 1.0)
+                position = end
             yield vector
 
     def _decoder(
         self, part: Slice, places: Places, cuts: Sequence[int]
     ) -> Callable[[int, int], Entries]:
-        """Returns what decodes a slice's entries between any two of these cuts."""
+        """Returns a function that decodes a slice's elements between any two of these offsets."""
         C, device = part.run.compressor, self.payload.device
         payload = self.payload.parts[part.run.number] if self.payload.parts else self.payload
         if not C.quantizer.by_block:
@@ -135,7 +135,7 @@ class Update:
 
 
 def _kept_before(places: Tensor | None, cuts: list[int], kept: int) -> list[int]:
-    """Returns how many entries of a slice are kept before each cut."""
+    """Returns how many elements of a slice are kept before each offset in `cuts`."""
     if places is None:
         return cuts
     if len(cuts) == 2:
@@ -147,7 +147,7 @@ def _kept_before(places: Tensor | None, cuts: list[int], kept: int) -> list[int]
 
 
 def compact(places: Tensor | None, section: Bytes, part: Slice, N: int) -> Places:
-    """Returns the places of a slice, or their bytes if N like them would take too much memory."""
+    """Returns the places of a slice, or their bytes if N updates' places would be too large."""
     if places is None or not len(section) or part.layout.d < LONG:
         return places
     return places if N * places.nbytes <= ROOM * part.layout.d else section
@@ -157,17 +157,17 @@ def read_update(
     reader: Reader, C: Compressor, spans: Spans, key: Key, device: torch.device,
     slices: tuple[tuple[Slice, ...], ...], N: int,
 ) -> Update:  # fmt: skip
-    """Returns the update whose body comes next, all of it checked, and moves the reader past it.
+    """Reads and validates the update whose body comes next, and moves the reader past it.
 
-    A device checks what it reads: keep nothing before `reader.end()` or `settle` has returned.
+    A device validates asynchronously: keep no result until `reader.end()` or `settle` has returned.
 
     Args:
-        reader: before the body's first byte.
-        C: the operator that made it.
-        spans: the tensors.
+        reader: a reader at the body's first byte.
+        C: the sender's compressor.
+        spans: the tensors' names and shapes.
         key: the sender's key.
-        device: the device on which it will be added up.
-        slices: what `slices_of` returns for them.
+        device: the device on which the update will be summed.
+        slices: the result of `slices_of` for these tensors.
         N: how many updates of these tensors are held at a time.
 
     Raises:
@@ -178,7 +178,7 @@ def read_update(
         runs, kept = [], []
         for parts in slices:
             run = parts[0].run
-            own, at, sparsifier = (
+            run_key, layout, sparsifier = (
                 run.key(key),
                 run.compressor.layout(run.spans),
                 run.compressor.sparsifier,
@@ -188,9 +188,9 @@ def read_update(
                 if sparsifier.sends_index:
                     places = read_places(reader, part, device)
                 else:
-                    places = sparsifier.select(host.empty(0, device=device), part.layout, own)
+                    places = sparsifier.select(host.empty(0, device=device), part.layout, run_key)
                 kept.append((part, compact(places, rest[: len(rest) - len(reader)], part, N)))
-            runs.append(Payload(at, None, read_values(reader, run.compressor, at, device), own))
+            runs.append(Payload(layout, None, read_values(reader, run.compressor, layout, device), run_key))
         return Update.of(C, spans, key, device, runs, kept)
 
     return once(reader, (C, spans, key, device, slices), read)
@@ -201,14 +201,14 @@ def read_update(
 
 @dataclass(frozen=True, eq=False)
 class _Domain:
-    """One tensor of a slice, as the index codes see it.
+    """One tensor of a slice, whose indices are encoded together.
 
     Args:
-        low: its first entry in the slice.
-        high: one past its last.
-        kept: how many are kept.
+        low: the position of the tensor's first element in the slice.
+        high: one past the position of its last element.
+        kept: the number of kept elements.
         cut: counts, groups and domains of this tensor alone.
-        most: the most bytes of its index section.
+        most: the maximum size in bytes of the tensor's index section.
     """
 
     low: int
@@ -223,43 +223,43 @@ class _Domain:
 
 
 @lru_cache(maxsize=512)
-def _domains(at: Layout) -> tuple[_Domain, ...]:
-    if at.groups is at.domains:
-        firsts = list(range(len(at.domains)))
+def _domains(layout: Layout) -> tuple[_Domain, ...]:
+    if layout.groups is layout.domains:
+        firsts = list(range(len(layout.domains)))
     else:
-        firsts = torch.searchsorted(at.groups, at.domains).tolist()
-    found = []
-    each = zip(
-        pairwise(at.domains.tolist()), pairwise(firsts), at.domain_counts.tolist(), strict=True
+        firsts = torch.searchsorted(layout.groups, layout.domains).tolist()
+    domains = []
+    extents = zip(
+        pairwise(layout.domains.tolist()), pairwise(firsts), layout.domain_counts.tolist(), strict=True
     )
-    for (low, high), (a, b), kept in each:
+    for (low, high), (a, b), kept in extents:
         if b == a + 1:
-            found.append(_Domain(low, high, kept, *_of_one_group(high - low, kept)))
+            domains.append(_Domain(low, high, kept, *_single_group(high - low, kept)))
             continue
-        cut = at.counts[a:b], at.groups[a : b + 1] - low, host.ints([0, high - low])
-        found.append(_Domain(low, high, kept, cut, kernels.index_bytes_bound(*cut)))
-    return tuple(found)
+        cut = layout.counts[a:b], layout.groups[a : b + 1] - low, host.ints([0, high - low])
+        domains.append(_Domain(low, high, kept, cut, kernels.index_bytes_bound(*cut)))
+    return tuple(domains)
 
 
 @lru_cache(maxsize=512)
-def _of_one_group(length: int, kept: int) -> tuple[tuple[Tensor, Tensor, Tensor], int]:
+def _single_group(length: int, kept: int) -> tuple[tuple[Tensor, Tensor, Tensor], int]:
     """Returns `cut` and `most` of a `_Domain`, which a model's tensors of one size share."""
     cut = host.ints([kept]), host.ints([0, length]), host.ints([0, length])
     return cut, kernels.index_bytes_bound(*cut)
 
 
-def write_mask(mask: Tensor | None, at: Layout) -> bytes:
+def write_mask(mask: Tensor | None, layout: Layout) -> bytes:
     """Returns the index section of a mask on the host; None stands for every entry."""
     sections: list[Bytes] = []
-    for own in _domains(at):
-        length = own.high - own.low
-        if mask is None or own.kept in (0, length):
+    for domain in _domains(layout):
+        length = domain.high - domain.low
+        if mask is None or domain.kept in (0, length):
             sections.append(bytes([ALL_OR_NONE]))
-        elif BITMAP_FROM * own.kept >= length and own.bitmap_bytes <= own.most:
-            sections += [bytes([BITMAP]), masks.bitmap_of(mask, own.low, own.high).data]
+        elif BITMAP_FROM * domain.kept >= length and domain.bitmap_bytes <= domain.most:
+            sections += [bytes([BITMAP]), masks.bitmap_of(mask, domain.low, domain.high).data]
         else:
-            index = masks.index_of(mask, own.low, own.high)
-            sections.append(host.bytes_of(kernels.active().encode_index(index, *own.cut)))
+            index = masks.index_of(mask, domain.low, domain.high)
+            sections.append(host.bytes_of(kernels.active().encode_index(index, *domain.cut)))
     return b"".join(sections)
 
 
@@ -269,34 +269,35 @@ def read_places(reader: Reader, part: Slice, device: torch.device) -> Tensor | N
     Raises:
         FrameError: the bytes are no such section.
     """
-    at = part.layout
+    layout = part.layout
     if not part.is_dense:
         return host.to_device(
-            reader.index(at.counts, at.groups, at.domains, at.index_bytes), device
+            reader.index(layout.counts, layout.groups, layout.domains, layout.index_bytes), device
         )
-    mask = None if at.kept == at.d else masks.empty_mask(at.d)
-    for own in _domains(at):
-        rest, length = reader.rest, own.high - own.low
+    mask = None if layout.kept == layout.d else masks.empty_mask(layout.d)
+    for domain in _domains(layout):
+        rest, length = reader.rest, domain.high - domain.low
         if mask is None and len(rest) and rest[0] == ALL_OR_NONE:
             reader.take(1, "index section")
             continue
-        bitmap = _valid_bitmap(rest, own)
+        bitmap = _valid_bitmap(rest, domain)
         if bitmap is None:
-            # Another code, or broken bytes: this names the problem. On the host, also for a device.
-            bitmap = masks.mask_of(Reader.index(reader, *own.cut, own.most), length)
+            # Another encoding, or broken bytes. Decode on the host, even for a device, so that an
+            # error names the problem.
+            bitmap = masks.mask_of(Reader.index(reader, *domain.cut, domain.most), length)
         else:
-            reader.take(own.bitmap_bytes, "index section")
+            reader.take(domain.bitmap_bytes, "index section")
         if mask is not None:
-            masks.set_bits(mask, own.low, bitmap.numpy()[: own.bitmap_bytes - 1])
+            masks.set_bits(mask, domain.low, bitmap.numpy()[: domain.bitmap_bytes - 1])
     return mask
 
 
-def _valid_bitmap(data: memoryview, own: _Domain) -> Tensor | None:
+def _valid_bitmap(data: memoryview, domain: _Domain) -> Tensor | None:
     """Returns the mask of one tensor if the bytes begin with a valid bitmap of it."""
-    if not (own.bitmap_bytes <= min(own.most, len(data)) and data[0] == BITMAP):
+    if not (domain.bitmap_bytes <= min(domain.most, len(data)) and data[0] == BITMAP):
         return None
-    mask, (counts, groups, _) = masks.empty_mask(own.high - own.low), own.cut
-    masks.set_bits(mask, 0, np.frombuffer(data[1 : own.bitmap_bytes], np.uint8))
+    mask, (counts, groups, _) = masks.empty_mask(domain.high - domain.low), domain.cut
+    masks.set_bits(mask, 0, np.frombuffer(data[1 : domain.bitmap_bytes], np.uint8))
     # The last count is that of the padding.
-    found = np.diff(masks.ones_before(mask, np.append(groups.numpy(), 8 * own.bitmap_bytes - 8)))
+    found = np.diff(masks.ones_before(mask, np.append(groups.numpy(), 8 * domain.bitmap_bytes - 8)))
     return mask if np.array_equal(found, np.append(counts.numpy(), 0)) else None
