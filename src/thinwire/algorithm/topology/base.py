@@ -20,7 +20,7 @@ Row = dict[int, float]
 Matrix = NDArray[np.float64]
 
 DRAWN_ROUNDS = 16
-"""For a topology that draws each round: how many rounds `check` looks at."""
+"""The number of rounds that `check` examines if the topology is random in each round."""
 
 MOST_WORKERS = 1 << 24
 
@@ -30,7 +30,7 @@ TOLERANCE = 1e-9
 
 @dataclass(frozen=True, repr=False)
 class Topology(Value, ABC):
-    """Which workers receive from which in a round, and with what weight: x_i <- sum_j W_ij x_j.
+    """Defines each round's neighbours and their mixing weights: x_i <- sum_j W_ij x_j.
 
     W is doubly stochastic: rows and columns sum to 1, no entry is negative. So the mean over the
     workers does not change while their models approach it. If `directed` is False, W is symmetric.
@@ -47,7 +47,7 @@ class Topology(Value, ABC):
     @property
     @abstractmethod
     def directed(self) -> bool:
-        """Whether a worker may receive from one that does not receive from it; W is asymmetric."""
+        """Whether edges may be one-way, so that W is asymmetric."""
 
     @abstractmethod
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
@@ -71,11 +71,11 @@ class Topology(Value, ABC):
 
     @abstractmethod
     def degree(self, N: int) -> int:
-        """Returns the most neighbours that one worker has in one round."""
+        """Returns the largest number of neighbours that any worker has in one round."""
 
     @abstractmethod
     def period(self, N: int) -> int | None:
-        """Returns after how many rounds the matrices repeat; None if each round is drawn."""
+        """Returns after how many rounds the matrices repeat; None if each round is random."""
 
     def links(self, N: int) -> int:
         """Returns how many links carry messages in round 0: pairs, or directions if `directed`."""
@@ -97,7 +97,7 @@ class Topology(Value, ABC):
 
         Fixed: rho = ||W - J||_2 with J = 11^T/N, which for a symmetric W is |lambda_2|, the
         second largest eigenvalue by size. Periodic: rho^p = ||W_p ... W_1 - J||_2 over a period
-        of p. Drawn: rho^2 = lambda_2(E[W^T W]), the expected square. A lone worker has gap 1.
+        of p. Random: rho^2 = lambda_2(E[W^T W]), the expected square. A lone worker has gap 1.
 
         This is the definition, O(N^3); regular graphs override it with a formula.
         """
@@ -111,7 +111,8 @@ class Topology(Value, ABC):
     def rounds_to_halve(self, N: int) -> float:
         """Returns the fewest rounds that are certain to halve the consensus error: rho^r <= 1/2.
 
-        0 for a single worker, infinity if the gap is 0. In the mean square if rounds are drawn.
+        The result is 0 for a single worker, and infinity if the gap is 0. For a random topology, it
+        holds in the mean square.
         """
         if N == 1:
             return 0
@@ -124,7 +125,7 @@ class Topology(Value, ABC):
         """Raises an error unless N workers would agree on their mean over this topology; O(edges).
 
         Args:
-            N: workers in all.
+            N: the number of workers.
             symmetric: whether the algorithm needs W_ij = W_ji, as CHOCO and QPRSGD do.
 
         Raises:
@@ -163,7 +164,7 @@ def gap_of(rho: float) -> float:
 
 
 def row_of(rank: int, weights: Row) -> Row:
-    """Returns a worker's whole row from its neighbours' weights; it gets the rest itself.
+    """Returns a worker's whole row from its neighbours' weights; its own weight is the remainder.
 
     Args:
         rank: the worker.
@@ -173,8 +174,8 @@ def row_of(rank: int, weights: Row) -> Row:
         >>> row_of(1, {0: 0.25, 2: 0.25})
         {0: 0.25, 1: 0.5, 2: 0.25}
     """
-    own = max(0.0, 1 - math.fsum(weights.values()))
-    return dict(sorted([*weights.items(), (rank, own)]))
+    self_weight = max(0.0, 1 - math.fsum(weights.values()))
+    return dict(sorted([*weights.items(), (rank, self_weight)]))
 
 
 def label(topology: object) -> str:
@@ -250,14 +251,14 @@ def check_connected(topology: object, linked: Sequence[set[int]]) -> None:
             f"{label(topology)}: N={N} workers have only self-loops, so none receives from "
             "another; give edges between ranks"
         )
-    reached, ahead = {0}, [0]
-    while ahead:
-        found = linked[ahead.pop()] - reached
+    reached, frontier = {0}, [0]
+    while frontier:
+        found = linked[frontier.pop()] - reached
         reached |= found
-        ahead.extend(found)
+        frontier.extend(found)
     if len(reached) < N:
-        lost = min(set(range(N)) - reached)
+        unreachable = min(set(range(N)) - reached)
         raise ConfigError(
             f"{label(topology)}: not connected: {len(reached)} of {N} workers can be reached from "
-            f"rank 0, but rank {lost} cannot; add an edge between the two parts"
+            f"rank 0, but rank {unreachable} cannot; add an edge between the two parts"
         )

@@ -13,7 +13,7 @@ from thinwire.algorithm.topology.base import Matrix, Row, Topology, gap_of
 from thinwire.base.rng import Key
 
 MATCHING = 1 << 40
-"""The part of the key with which matchings are drawn, far from the parts that rounds use."""
+"""The key part for random matchings, which is far from the parts that rounds use."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -57,7 +57,7 @@ class OnePeerExponential(Topology):
         return ((rank - self.step(N, round)) % N,) if N > 1 else ()
 
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
-        return _halves(rank, self.neighbours(rank, N, round))
+        return _equal_weights(rank, self.neighbours(rank, N, round))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -70,22 +70,22 @@ class OnePeerExponential(Topology):
     def spectral_gap(self, N: int) -> float:
         self.check_workers(N)
         p = self.period(N)
-        return gap_of(float(self._left(N, p).max(initial=0.0)) ** (1 / p))
+        return gap_of(float(self._error_factors(N, p).max(initial=0.0)) ** (1 / p))
 
     def rounds_to_halve(self, N: int) -> float:
         self.check_workers(N)
         # One period leaves a factor below 1, so a few of them certainly halve the error.
         rounds, half = range(64 * self.period(N)), 0.5 + 1e-12
-        return next((r for r in rounds if self._left(N, r).max(initial=0.0) <= half), math.inf)
+        return next((r for r in rounds if self._error_factors(N, r).max(initial=0.0) <= half), math.inf)
 
-    def _left(self, N: int, rounds: int) -> Matrix:
+    def _error_factors(self, N: int, rounds: int) -> Matrix:
         # Circulants share their eigenvectors: |lambda_k| of the product is the product of
         # |1 + w^(k step)|/2 = |cos(pi k step/N)|, an exact 0 at half a turn.
-        left, k = np.ones(N - 1), np.arange(1, N)
+        factors, k = np.ones(N - 1), np.arange(1, N)
         for round in range(rounds):
             turns = k * self.step(N, round) % N
-            left *= np.where(2 * turns == N, 0.0, np.abs(np.cos(np.pi * turns / N)))
-        return left
+            factors *= np.where(2 * turns == N, 0.0, np.abs(np.cos(np.pi * turns / N)))
+        return factors
 
 
 @dataclass(frozen=True, repr=False)
@@ -102,7 +102,7 @@ class RandomMatching(Topology):
         [(1,), (1,), (4,)]
 
     Source: Boyd, Ghosh, Prabhakar, Shah, "Randomized gossip algorithms" (2006).
-    Differs: theirs lets one pair at a time communicate, ours a whole matching in each round.
+    Differs: the paper lets one pair communicate at a time; here a whole matching does.
     """
 
     @property
@@ -122,7 +122,7 @@ class RandomMatching(Topology):
         return () if partner == rank else (partner,)
 
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
-        return _halves(rank, self.neighbours(rank, N, round, seed))
+        return _equal_weights(rank, self.neighbours(rank, N, round, seed))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -143,7 +143,7 @@ class RandomMatching(Topology):
 def matching(N: int, round: int, seed: int) -> NDArray[np.int64]:
     """Returns each worker's partner: (N,) int64, itself if it stays alone.
 
-    It uses integers only, so that all machines draw the same.
+    It uses only integers, so that all machines compute the same matching.
 
     Example:
         >>> sorted(matching(5, 0, 0)[matching(5, 0, 0)].tolist())
@@ -165,5 +165,5 @@ def matching(N: int, round: int, seed: int) -> NDArray[np.int64]:
 _GOLDEN = 0x9E3779B97F4A7C15
 
 
-def _halves(rank: int, near: tuple[int, ...]) -> Row:
-    return {j: 1 / (1 + len(near)) for j in sorted((rank, *near))}
+def _equal_weights(rank: int, neighbours: tuple[int, ...]) -> Row:
+    return {j: 1 / (1 + len(neighbours)) for j in sorted((rank, *neighbours))}

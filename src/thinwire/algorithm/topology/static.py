@@ -63,7 +63,7 @@ class Uniform(Static, ABC):
     of L and L_N the largest: the best constant; 1/D keeps W nonnegative.
 
     Source: Xiao, Boyd, "Fast linear iterations for distributed averaging" (2004), section 4.1.
-    Differs: with their constant a worker's weight for itself may be negative; ours stops at 0.
+    Differs: in the paper, a worker's weight for itself may be negative; here it is at least 0.
     """
 
     @abstractmethod
@@ -71,8 +71,8 @@ class Uniform(Static, ABC):
         """Returns the N eigenvalues of L, with multiplicity, the 0 of the mean first."""
 
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
-        near = self.neighbours(rank, N)
-        return row_of(rank, dict.fromkeys(near, edge_weight(self, N) if near else 0.0))
+        neighbours = self.neighbours(rank, N)
+        return row_of(rank, dict.fromkeys(neighbours, edge_weight(self, N) if neighbours else 0.0))
 
     def links(self, N: int) -> int:
         self.check_workers(N)
@@ -82,8 +82,8 @@ class Uniform(Static, ABC):
         self.check_workers(N)
         if N == 1:
             return 1.0
-        others = self.laplacian(N)[1:]
-        return gap_of(float(np.abs(1 - edge_weight(self, N) * others).max()))
+        eigenvalues = self.laplacian(N)[1:]
+        return gap_of(float(np.abs(1 - edge_weight(self, N) * eigenvalues).max()))
 
 
 @lru_cache(maxsize=256)
@@ -91,8 +91,8 @@ def edge_weight(graph: Uniform, N: int) -> float:
     """Returns a, the weight of every edge."""
     D = graph.degree(N)
     if graph.weights == "fastest":
-        others = graph.laplacian(N)[1:]
-        return min(2 / float(others.min() + others.max()), 1 / D)
+        eigenvalues = graph.laplacian(N)[1:]
+        return min(2 / float(eigenvalues.min() + eigenvalues.max()), 1 / D)
     return 1 / (1 + D) if graph.weights == "metropolis" else 0.5 / (1 + D)
 
 
@@ -113,9 +113,9 @@ def cycle(length: int) -> Matrix:
 class RingGraph(Uniform):
     """Each worker receives from the one before and the one after it: degree 2.
 
-    Gap, metropolis, N > 2: 1 - (1 + 2 cos(2 pi/N))/3, about 13/N^2. It needs the fewest bytes a
-    round and the most rounds. Fastest is the optimum over all weights, for large N about 3/2 of
-    that gap.
+    Spectral gap with "metropolis" weights, for N > 2: 1 - (1 + 2 cos(2 pi/N))/3, about 13/N^2. A
+    ring needs the fewest bytes per round, and the most rounds. "fastest" is the optimum over all
+    weights, and for large N gives about 3/2 of that gap.
 
     Example:
         >>> RingGraph().neighbours(0, N=8), RingGraph().neighbours(0, N=2)
@@ -126,7 +126,7 @@ class RingGraph(Uniform):
 
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
         self.check_rank(rank, N)
-        return _others(rank, ((rank - 1) % N, (rank + 1) % N))
+        return _distinct_neighbours(rank, ((rank - 1) % N, (rank + 1) % N))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -140,9 +140,10 @@ class RingGraph(Uniform):
 class Torus(Uniform):
     """A grid that wraps around: each worker receives from four, rank = row cols + col.
 
-    On a side of 2 both directions lead to the same worker, which counts once. On a side of 1 they
-    lead back to oneself, and a 1 x N torus is the ring. Gap, metropolis, sides > 2:
-    (2 - 2 cos(2 pi/longest side))/5. Fastest is the best constant, and the optimum if square.
+    On a side of 2, both directions lead to the same worker, which counts once. On a side of 1, they
+    lead back to the worker itself, so a 1 x N torus is the ring. Spectral gap with "metropolis"
+    weights, for sides > 2: (2 - 2 cos(2 pi/longest side))/5. "fastest" is the best constant weight,
+    and the optimum for a square torus.
 
     Args:
         rows: workers in a column; None for the largest divisor of N up to its square root.
@@ -169,7 +170,7 @@ class Torus(Uniform):
         """Returns (rows, cols) for N workers."""
         rows, cols = self.rows, self.cols
         if rows is None:
-            rows = _near_root(N) if cols is None else N // cols
+            rows = _divisor_near_root(N) if cols is None else N // cols
         return rows, N // rows if cols is None else cols
 
     def check_workers(self, N: int) -> None:
@@ -178,7 +179,7 @@ class Torus(Uniform):
         if rows * cols != N:
             raise ConfigError(
                 f"{self!r}: {rows} rows x {cols} cols make {rows * cols} workers, not N={N}; "
-                f"Torus() takes {_near_root(N)} x {N // _near_root(N)}"
+                f"Torus() takes {_divisor_near_root(N)} x {N // _divisor_near_root(N)}"
             )
 
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
@@ -187,7 +188,7 @@ class Torus(Uniform):
         i, j = divmod(rank, cols)
         up, down = (i - 1) % rows * cols + j, (i + 1) % rows * cols + j
         left, right = i * cols + (j - 1) % cols, i * cols + (j + 1) % cols
-        return _others(rank, (up, down, left, right))
+        return _distinct_neighbours(rank, (up, down, left, right))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -200,9 +201,10 @@ class Torus(Uniform):
 
 @dataclass(frozen=True, repr=False)
 class Hypercube(Uniform):
-    """Each worker receives from those whose rank differs from its own in one bit: degree log2 N.
+    """Each worker receives from the ranks that differ from its rank in one bit: degree log2 N.
 
-    Gap, metropolis: 2/(1 + log2 N). Fastest gives the same, which is the optimum over all weights.
+    Spectral gap with "metropolis" weights: 2/(1 + log2 N). "fastest" gives the same gap, which is
+    the optimum over all weights.
 
     Raises:
         ConfigError: N is not a power of two.
@@ -223,7 +225,7 @@ class Hypercube(Uniform):
 
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
         self.check_rank(rank, N)
-        return _others(rank, tuple(rank ^ (1 << bit) for bit in range(N.bit_length() - 1)))
+        return _distinct_neighbours(rank, tuple(rank ^ (1 << bit) for bit in range(N.bit_length() - 1)))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -258,10 +260,10 @@ class Complete(Uniform):
 
 @dataclass(frozen=True, repr=False)
 class Star(Uniform):
-    """All workers exchange with rank 0 only: degree N - 1 in the middle, 1 elsewhere.
+    """All workers exchange with rank 0 only: degree N - 1 at the center, 1 elsewhere.
 
-    Gap: 1/N, with fastest 1/(N - 1). This is not a server: with symmetric weights the middle can
-    move each worker only a little. For a server, use the exchange `Server`.
+    Spectral gap: 1/N, or 1/(N - 1) with "fastest" weights. This is not a server: with symmetric
+    weights, the center can move each worker only a little. For a server, use the exchange `Server`.
 
     Example:
         >>> Star().neighbours(0, N=4), Star().neighbours(3, N=4)
@@ -286,10 +288,11 @@ class Star(Uniform):
 
 @dataclass(frozen=True, repr=False)
 class Exponential(Uniform):
-    """Each worker receives from those at distance 1, 2, 4, ... on both sides: degree < 2 log2 N.
+    """Each worker receives from ranks at distance 1, 2, 4, ... on both sides: degree < 2 log2 N.
 
-    Neighbours at +-2^j mod N for all 2^j < N. Gap, metropolis: at least 2/(1 + ceil(log2 N)), as
-    for a hypercube, but at any N. Fastest is the best constant, not the optimum over all weights.
+    The neighbours are at +-2^j mod N for all 2^j < N. Spectral gap with "metropolis" weights: at
+    least 2/(1 + ceil(log2 N)), as for a hypercube, but at any N. "fastest" is the best constant
+    weight, not the optimum over all weights.
 
     Example:
         >>> Exponential().neighbours(0, N=8), Exponential().degree(16)
@@ -297,13 +300,14 @@ class Exponential(Uniform):
 
     Source: Ying et al., "Exponential Graph is Provably Efficient for Decentralized Deep
         Training" (arXiv 2110.13363), the static exponential graph.
-    Differs: theirs receives from +2^j only, is directed and has weights 1/(1 + ceil(log2 N)). Ours
-        is symmetric, as CHOCO and QPRSGD need it, at nearly twice the degree.
+    Differs: the paper's graph receives from +2^j only, is directed, and has weights
+        1/(1 + ceil(log2 N)). This one is symmetric, as CHOCO and QPRSGD require, at nearly twice
+        the degree.
     """
 
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
         self.check_rank(rank, N)
-        return _others(rank, tuple((rank + step) % N for step in _steps(N)))
+        return _distinct_neighbours(rank, tuple((rank + step) % N for step in _steps(N)))
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -316,8 +320,8 @@ class Exponential(Uniform):
         return L
 
 
-def _others(rank: int, met: tuple[int, ...]) -> tuple[int, ...]:
-    return tuple(sorted(set(met) - {rank}))
+def _distinct_neighbours(rank: int, candidates: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(sorted(set(candidates) - {rank}))
 
 
 @lru_cache(maxsize=64)
@@ -327,7 +331,7 @@ def _steps(N: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)
-def _near_root(N: int) -> int:
+def _divisor_near_root(N: int) -> int:
     return next(rows for rows in range(math.isqrt(N), 0, -1) if N % rows == 0)
 
 
@@ -336,10 +340,11 @@ def _near_root(N: int) -> int:
 Edge = tuple[int, int]
 
 MOST_FASTEST = 64
-"""The most workers for which weights "fastest" are computed."""
+"""The maximum number of workers for which "fastest" weights are computed."""
 
 MOST_EDGES = 1024
-"""The most edges for which they are: a Newton step is O(edges^3), here about ten seconds in all."""
+"""The maximum number of edges for "fastest" weights. A Newton step is O(edges^3), so this many
+edges take about ten seconds in all."""
 
 DISTANCE = 1e-4
 """How much |lambda_2| may differ from the optimum."""
@@ -348,7 +353,7 @@ GRID = 1 << 20
 
 
 class GraphLike(Protocol):
-    """What `Graph.of` needs of a graph; networkx graphs have it."""
+    """The interface that `Graph.of` requires; networkx graphs implement it."""
 
     @property
     def nodes(self) -> Iterable[Any]:
@@ -389,16 +394,16 @@ class Graph(Static):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        kept = tuple(sorted({self._edge(pair) for pair in self.edges}))
-        object.__setattr__(self, "edges", kept)
+        edges = tuple(sorted({self._edge(pair) for pair in self.edges}))
+        object.__setattr__(self, "edges", edges)
         if self.weights == "fastest":
-            if self.N > MOST_FASTEST or len(kept) > MOST_EDGES:
+            if self.N > MOST_FASTEST or len(edges) > MOST_EDGES:
                 raise ConfigError(
                     f"Graph: weights='fastest' can be computed for up to {MOST_FASTEST} workers "
-                    f"and {MOST_EDGES} edges, but this graph has {self.N} and {len(kept)}; choose "
+                    f"and {MOST_EDGES} edges, but this graph has {self.N} and {len(edges)}; choose "
                     "weights='metropolis'"
                 )
-            check_connected(self, [set(near) for near in self._near])
+            check_connected(self, [set(neighbours) for neighbours in self._near])
 
     @classmethod
     def of(cls, graph: GraphLike, weights: Weights = "metropolis") -> Graph:
@@ -424,10 +429,10 @@ class Graph(Static):
                 f"Graph.of: the nodes must be the ranks 0 to N - 1; this graph's begin with "
                 f"{nodes[:3]!r}; give networkx.convert_node_labels_to_integers(graph)"
             )
-        made = cls(tuple((edge[0], edge[1]) for edge in graph.edges), weights=weights)
-        if len(nodes) > made.N:
+        topology = cls(tuple((edge[0], edge[1]) for edge in graph.edges), weights=weights)
+        if len(nodes) > topology.N:
             raise ConfigError(f"Graph.of: not connected: node {len(nodes) - 1} has no edge")
-        return made
+        return topology
 
     @property
     def N(self) -> int:
@@ -446,15 +451,15 @@ class Graph(Static):
         return self._near[rank]
 
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
-        near = self.neighbours(rank, N)
+        neighbours = self.neighbours(rank, N)
         if self.weights == "fastest":
-            return row_of(rank, {j: self._fastest[min(rank, j), max(rank, j)] for j in near})
+            return row_of(rank, {j: self._fastest[min(rank, j), max(rank, j)] for j in neighbours})
         half = 0.5 if self.weights == "lazy" else 1.0
-        return row_of(rank, {j: half / (1 + max(len(near), len(self._near[j]))) for j in near})
+        return row_of(rank, {j: half / (1 + max(len(neighbours), len(self._near[j]))) for j in neighbours})
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
-        return max(len(near) for near in self._near)
+        return max(len(neighbours) for neighbours in self._near)
 
     def spectral_gap(self, N: int) -> float:
         values = np.linalg.eigvalsh(self.mixing(N))  # ascending; the last is the 1 of the mean
@@ -462,12 +467,12 @@ class Graph(Static):
 
     @cached_property
     def _near(self) -> list[tuple[int, ...]]:
-        near: list[set[int]] = [set() for _ in range(self.N)]
+        adjacent: list[set[int]] = [set() for _ in range(self.N)]
         for i, j in self.edges:
             if i != j:
-                near[i].add(j)
-                near[j].add(i)
-        return [tuple(sorted(ranks)) for ranks in near]
+                adjacent[i].add(j)
+                adjacent[j].add(i)
+        return [tuple(sorted(ranks)) for ranks in adjacent]
 
     @cached_property
     def _fastest(self) -> dict[Edge, float]:
@@ -476,7 +481,7 @@ class Graph(Static):
 
     @staticmethod
     def _edge(pair: Any) -> Edge:
-        # JSON gives lists, and numpy integers of its own.
+        # JSON gives lists instead of tuples, and numpy has its own integer types.
         if isinstance(pair, (tuple, list)) and len(pair) == 2:
             ranks = [int(r) for r in pair if isinstance(r, (int, np.integer)) and r >= 0]
             if len(ranks) == 2 and max(ranks) < MOST_WORKERS and bool not in map(type, pair):
@@ -527,16 +532,16 @@ def _center(s: float, w: Matrix, t: float, A: Matrix, touches: Matrix) -> tuple[
         P, Q = (np.linalg.inv(s * np.eye(N) + sign * M) for sign in (-1, 1))
         r = 1 - w @ touches
         AP, AQ = A @ P, A @ Q
-        down = np.empty(1 + E)
-        down[0] = t - np.trace(P) - np.trace(Q)
-        down[1:] = ((AQ - AP) * A).sum(1) - 1 / w + touches @ (1 / r)
+        gradient = np.empty(1 + E)
+        gradient[0] = t - np.trace(P) - np.trace(Q)
+        gradient[1:] = ((AQ - AP) * A).sum(1) - 1 / w + touches @ (1 / r)
         H = np.empty((1 + E, 1 + E))
         H[0, 0] = (P * P).sum() + (Q * Q).sum()
         H[0, 1:] = H[1:, 0] = (AP * AP).sum(1) - (AQ * AQ).sum(1)
         H[1:, 1:] = (AP @ A.T) ** 2 + (AQ @ A.T) ** 2 + (touches / r**2) @ touches.T
         H[1:, 1:] += np.diag(1 / w**2)
-        step = -np.linalg.solve(H, down)
-        decrement = float(-down @ step)
+        step = -np.linalg.solve(H, gradient)
+        decrement = float(-gradient @ step)
         if decrement < 1e-12:
             break
         # Damped Newton: it never leaves the domain, and takes full steps at a small decrement.
