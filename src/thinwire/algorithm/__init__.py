@@ -16,7 +16,7 @@ it:
 
 These modules describe and schedule rounds:
 
-    fragments.py      parts of the model that take turns
+    fragments.py      parts of the model that are exchanged in turn
     ledger.py         accounts for every update
     stats.py          counts the bytes of all frames
     step_report.py    how fast a machine takes its steps
@@ -28,7 +28,7 @@ These modules describe and schedule rounds:
 A round works piece by piece. A new vector of the model's size costs more in page faults than the
 arithmetic on it, and a GPU may have no room for it. So updates are encoded in slices of a few
 tensors, and an exchange returns an `Outcome`, which is applied in tiles. Slices and tiles change
-neither results nor frames. Nothing is written before every frame is found valid, so delta +
+neither results nor frames. Nothing is written until every frame has been validated, so delta +
 residual is computed twice. tests/helpers/thresholds.py lists the sizes at which the code changes
 its path.
 """

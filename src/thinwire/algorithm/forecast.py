@@ -1,6 +1,7 @@
-"""What the rest of a run will cost with `H="auto"`: the rule of pacing.py, applied to each round.
+"""Forecasts the rest of a run with `H="auto"`, by applying the rule of pacing.py to each round.
 
-A run's log and `thinwire plan` both take their figures from here.
+A run's log and `thinwire plan` both take their figures from here. Stages and their delay are
+defined in pacing.py.
 """
 
 from __future__ import annotations
@@ -19,21 +20,22 @@ MIN_SPEEDUP = 1.1
 """A smaller speedup counts as none, since a forecast is not that exact."""
 LONG_DELAY = 16
 MANY_ROUNDS = 100
-"""A longer delay costs some tasks of the suite much loss, in runs of up to so many rounds."""
+"""In runs of up to MANY_ROUNDS rounds, a delay above LONG_DELAY raises the loss of some benchmark
+tasks considerably."""
 UNKNOWN_STEPS = 1000
-"""If a run's length is not known, the forecast covers so many further steps."""
+"""The number of further steps that the forecast covers if the run's length is unknown."""
 
 
 class Forecast(NamedTuple):
-    """The rest of a run, with all times in local steps.
+    """The cost of the rest of a run, with all times in units of one local step.
 
     Args:
-        steps: that it takes.
-        coding: the time in which rounds compute.
-        waited: the time in which steps wait for the link.
-        rounds: how many it has.
-        update_bytes: of one worker's updates in all of them.
-        usual: the stage of its later rounds, before the last one.
+        steps: the number of remaining local steps.
+        coding: the time that rounds spend on compression and other computation.
+        waited: the time that steps spend waiting for the link.
+        rounds: the number of remaining rounds.
+        update_bytes: the total size of one worker's updates in these rounds.
+        usual: the stage of the run's later rounds, before the last round.
     """
 
     steps: int
@@ -45,12 +47,12 @@ class Forecast(NamedTuple):
 
     @property
     def time(self) -> float:
-        """How long it takes."""
+        """The total duration, in units of one local step."""
         return self.steps + self.coding + self.waited
 
 
 class Rounds(NamedTuple):
-    """A row of rounds that cost the same."""
+    """A sequence of `number` rounds with the same stage and cost, starting at round `first`."""
 
     first: int
     number: int
@@ -58,13 +60,13 @@ class Rounds(NamedTuple):
 
 
 def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iterator[Rounds]:
-    """Yields the rounds that a run will have on a link that stays as it is.
+    """Yields the remaining rounds of a run, assuming that the link does not change.
 
     Args:
-        stages: what it has chosen so far. That holds for `round` and the one after it.
-        round: begins now, after `run.position` steps.
-        budget: what rounds cost.
-        run: as of now.
+        stages: the stages chosen so far, which are final for `round` and the next round.
+        round: the round that begins now, after `run.position` steps.
+        budget: the cost model of a round.
+        run: the run's current position and settings.
     """
     budget = budget._replace(size=cache(budget.size))
     stage = stages.at(round)
@@ -74,7 +76,7 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
     while run.position < end:
         is_decided = first == round + 1
         stage = stages.at(first) if is_decided else next_stage(stage, first, budget, run)
-        # Later rounds are alike, so a sixteenth of those so far is taken at once.
+        # Later rounds differ little, so they are batched: a sixteenth of the rounds so far at once.
         before_last = int((end - run.position) / stage.H - MAX_LAST_H)
         number = max(1, min(first // 16, before_last))
         yield Rounds(first, number, stage)
@@ -83,7 +85,7 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
 
 
 def forecast(stages: Stages, round: int, budget: Budget, run: Run) -> Forecast:
-    """Returns what a run costs from now on; the arguments are those of `planned_rounds`."""
+    """Returns the cost of the rest of a run; takes the same arguments as `planned_rounds`."""
     rows = list(planned_rounds(stages, round, budget, run))
     waited = 0.0
     update_bytes = 0
@@ -103,7 +105,7 @@ def forecast(stages: Stages, round: int, budget: Budget, run: Run) -> Forecast:
 
 
 def traffic_in_words(route: Route, update_bytes: float, seconds: float) -> str:
-    """Returns a sentence on the bytes an hour, given those of one worker's updates in some time.
+    """Describes the hourly traffic, if one worker's updates total `update_bytes` in `seconds`.
 
     Example:
         >>> traffic_in_words(Route("listener", 2), 1e9, 3600)
@@ -119,21 +121,22 @@ def traffic_in_words(route: Route, update_bytes: float, seconds: float) -> str:
 
 
 def caution(rest: Forecast) -> str:
-    """Returns a remark to append to a forecast if its rounds are few and long; else nothing."""
+    """Returns a warning for a forecast with few, long rounds; otherwise an empty string."""
     if delay(rest.usual) <= LONG_DELAY or rest.rounds > MANY_ROUNDS:
         return ""
-    return ". So few and long rounds can raise the loss: compare a short run with one machine's"
+    return ". Few, long rounds can raise the loss: compare a short run with training on one machine"
 
 
 def why_no_speedup(rest: Forecast, route: Route) -> str:
     """Returns where a run's time goes, and what would make it faster, in words."""
     if rest.time < MIN_SPEEDUP * rest.steps:
         return "The rounds take little time, but the other machines add too little speed"
-    ways = ["train fewer parameters, as with LoRA", "accumulate gradients over more batches"]
+    remedies = ["train fewer parameters, as with LoRA", "accumulate gradients over more batches"]
     if rest.waited > rest.coding:
         cause = "waiting for the link"
-        ways.append("use a faster link")
+        remedies.append("use a faster link")
     else:
         cause = "compressing updates"
     share = max(rest.waited, rest.coding) / rest.time
-    return f"{100 * share:.0f} % of the time goes to {cause}. To speed it up, {'; or '.join(ways)}"
+    advice = "; or ".join(remedies)
+    return f"{100 * share:.0f} % of the time goes to {cause}. To speed it up, {advice}"

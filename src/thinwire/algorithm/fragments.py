@@ -1,4 +1,4 @@
-"""Fragments: the tensors in F parts that take turns, so that each round moves one part.
+"""Fragments: the model's tensors in F parts, of which each round exchanges one, in turn.
 
     fragments=3, H=12     step  4    8    12   16   20   24
                           round 0    1    2    3    4    5
@@ -25,19 +25,19 @@ from thinwire.errors import ConfigError
 from thinwire.kernels.conventions import ENTRIES
 
 MOST = ENTRIES
-"""The most entries that one round can move: random words are numbered with 32 bits."""
+"""The maximum number of elements in one round, since random words are numbered with 32 bits."""
 OF = "@"
-"""Precedes the fragment's number in the name of a value that is kept for one fragment alone."""
+"""Separates the name of a per-fragment state entry from the fragment's number."""
 
 
 def cut(sizes: Sequence[int], F: int) -> tuple[int, ...]:
-    """Returns where each of F parts of these tensors begins, and where the last ends.
+    """Splits tensors into F parts; returns each part's first tensor, then the number of tensors.
 
     Each part is one or more whole, consecutive tensors, and the largest part is as small as
     possible.
 
     Args:
-        sizes: entries of each tensor.
+        sizes: the number of elements in each tensor.
         F: the number of parts.
 
     Raises:
@@ -55,19 +55,19 @@ def cut(sizes: Sequence[int], F: int) -> tuple[int, ...]:
     low, high = max(*sizes, -(-sum(sizes) // F)), sum(sizes)
     while low < high:
         middle = (low + high) // 2
-        if len(_filled(sizes, F, middle)) <= F + 1:
+        if len(_greedy_cut(sizes, F, middle)) <= F + 1:
             high = middle
         else:
             low = middle + 1
-    return _filled(sizes, F, low)
+    return _greedy_cut(sizes, F, low)
 
 
 def check_length(sizes: Sequence[int], F: int) -> None:
-    """Raises a ConfigError if a round would move more than `MOST` entries.
+    """Raises a ConfigError if a round would exchange more than `MOST` elements.
 
     Args:
-        sizes: entries of each tensor that this rank sends.
-        F: the number of parts that take turns.
+        sizes: the number of elements in each tensor that this rank sends.
+        F: the number of fragments.
     """
     if sum(sizes) <= MOST:
         return
@@ -80,17 +80,17 @@ def check_length(sizes: Sequence[int], F: int) -> None:
         )
 
 
-def _filled(sizes: Sequence[int], F: int, most: int) -> tuple[int, ...]:
-    """Returns parts that hold at most `most` entries; each is filled before the next begins."""
-    starts, held = [0], 0
+def _greedy_cut(sizes: Sequence[int], F: int, max_elements: int) -> tuple[int, ...]:
+    """Like `cut`, but fills each part with up to `max_elements` elements before the next begins."""
+    starts, part_size = [0], 0
     for t, size in enumerate(sizes):
-        left = len(sizes) - t
+        tensors_left = len(sizes) - t
         # Each later part needs a tensor, too.
-        short = left <= F - len(starts) and t > starts[-1]
-        if (held + size > most and t > starts[-1]) or short:
+        must_cut = tensors_left <= F - len(starts) and t > starts[-1]
+        if (part_size + size > max_elements and t > starts[-1]) or must_cut:
             starts.append(t)
-            held = 0
-        held += size
+            part_size = 0
+        part_size += size
     return (*starts, len(sizes))
 
 
@@ -100,9 +100,9 @@ class Fragment:
 
     Args:
         number: the part's number, from 0.
-        tensors: its tensors among the model's.
-        entries: its entries in the flat vector.
-        spans: the layout of its tensors.
+        tensors: the range of the fragment's tensors among the model's tensors.
+        entries: the range of the fragment's elements in the flat vector.
+        spans: the names and shapes of the fragment's tensors.
     """
 
     number: int
@@ -111,8 +111,9 @@ class Fragment:
     spans: Spans
 
     def of(self, state: RoundState) -> RoundState:
-        """Returns the state with which a round of this fragment begins, as views of the whole."""
-        exchange_state, outer = self._of(state.exchange_state), self._of(state.outer)
+        """Returns this fragment's part of the whole model's state, as views."""
+        exchange_state = self._select_state(state.exchange_state)
+        outer = self._select_state(state.outer)
         return RoundState(state.anchor[self.entries], exchange_state, outer, state.round)
 
     def into(self, state: RoundState, after: RoundState) -> RoundState:
@@ -123,32 +124,32 @@ class Fragment:
             after: the state that the round returned.
         """
         state.anchor[self.entries] = after.anchor
-        exchange_state = self._into(state.exchange_state, after.exchange_state)
-        outer = self._into(state.outer, after.outer)
+        exchange_state = self._merge_state(state.exchange_state, after.exchange_state)
+        outer = self._merge_state(state.outer, after.outer)
         return RoundState(state.anchor, exchange_state, outer, after.round)
 
-    def _of(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        own, end = {}, f"{OF}{self.number}"
-        for name, value in held.items():
+    def _select_state(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        selected, suffix = {}, f"{OF}{self.number}"
+        for name, value in state.items():
             if OF not in name:
-                own[name] = value[self.entries]
-            elif name.endswith(end):
-                own[name.removesuffix(end)] = value
-        return own
+                selected[name] = value[self.entries]
+            elif name.endswith(suffix):
+                selected[name.removesuffix(suffix)] = value
+        return selected
 
-    def _into(self, held: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        end = f"{OF}{self.number}"
-        whole = {name: value for name, value in held.items() if not name.endswith(end)}
+    def _merge_state(self, state: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        suffix = f"{OF}{self.number}"
+        merged = {name: value for name, value in state.items() if not name.endswith(suffix)}
         for name, value in after.items():
-            if name in whole:
-                whole[name][self.entries] = value
+            if name in merged:
+                merged[name][self.entries] = value
             else:
-                whole[name + end] = value
-        return whole
+                merged[name + suffix] = value
+        return merged
 
 
 class Whole(Fragment):
-    """All of a model that does not take turns: its rounds have the worker's own state, no view."""
+    """An unfragmented model, whose rounds use the worker's state itself instead of views."""
 
     def of(self, state: RoundState) -> RoundState:
         """Returns the state as it is."""
@@ -160,7 +161,7 @@ class Whole(Fragment):
 
 
 def whole_model(spans: Spans) -> tuple[Fragment]:
-    """Returns a model as the one part that every round moves."""
+    """Returns the whole model as a single fragment."""
     return (Whole(0, ALL, slice(0, spans.d), spans),)
 
 
@@ -169,7 +170,7 @@ def fragments_of(spans: Spans, sizes: Sequence[int], F: int) -> tuple[Fragment, 
 
     Args:
         spans: the layout of this rank's parts of the tensors.
-        sizes: entries of each whole tensor, of which all ranks of a site hold parts.
+        sizes: the number of elements in each whole tensor, before sharding.
         F: the number of fragments.
     """
     cuts, starts = cut(sizes, F), spans.starts.tolist()
@@ -189,20 +190,20 @@ def concatenated(
     first: Callable[[Fragment], Mapping[str, Tensor]],
     dtypes: Mapping[str, torch.dtype],
 ) -> dict[str, Tensor]:
-    """Returns the fragments' first states as one, made one fragment at a time.
+    """Builds the initial state of each fragment in turn, and combines them into one state.
 
     Vectors over the parameters are concatenated; other values are kept for each fragment.
 
     Args:
-        fragments: all of a model.
-        first: returns a fragment's first values by name.
-        dtypes: by name, for vectors that are kept in another dtype.
+        fragments: all fragments of the model.
+        first: returns a fragment's initial values by name.
+        dtypes: the dtypes of vectors that are stored in a different dtype, by name.
     """
     d = fragments[-1].entries.stop
     vectors: dict[str, Tensor] = {}
-    others: dict[str, Tensor] = {}
+    per_fragment: dict[str, Tensor] = {}
 
-    def take(fragment: Fragment) -> None:
+    def add_fragment(fragment: Fragment) -> None:
         for name, value in first(fragment).items():
             over_parameters = value.is_floating_point() and value.shape == (fragment.spans.d,)
             if over_parameters and fragment is fragments[0]:
@@ -210,15 +211,15 @@ def concatenated(
             if name in vectors:
                 vectors[name][fragment.entries] = value
             else:
-                others[f"{name}{OF}{fragment.number}"] = value
+                per_fragment[f"{name}{OF}{fragment.number}"] = value
 
     for fragment in fragments:
-        take(fragment)
-    return vectors | others
+        add_fragment(fragment)
+    return vectors | per_fragment
 
 
 def steps_to(round: int, H: int, F: int) -> int:
-    """Returns the local steps between the round before and this one: H in all over F rounds.
+    """Returns the number of local steps since the previous round; F rounds have H steps in total.
 
     Example:
         >>> [steps_to(round, H=10, F=4) for round in range(5)]

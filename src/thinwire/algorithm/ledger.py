@@ -2,10 +2,11 @@
 
     updates = applied + residual + forgotten, summed over all workers that ever took part
 
-updates: the pseudo-gradients of a worker's rounds. applied: how far they have moved its model.
-residual: what it has not sent yet. forgotten: what decay, resets and a bound drop, what
-quantization leaves out if feedback is off, and what a worker that left for good had not sent.
-Only the sums over workers agree, not one worker's terms: in a mean, all updates move each model.
+updates: the pseudo-gradients of a worker's rounds. applied: how far the rounds have moved its
+model. residual: the part that it has not sent yet. forgotten: the parts dropped by decay, by resets
+and by a norm bound, the quantization error without feedback, and the residual of a worker that has
+left permanently. The equation holds only for the sum over workers, not for a single worker, since
+all workers' updates move each model.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from thinwire.base.flat import Difference
 from thinwire.transport.ranks.base import CommCoroutine, CommStep
 
 NOTHING = -0.0
-"""The only float32 that changes no other when added: not even -0.0."""
+"""The only float32 whose addition changes no value, not even -0.0."""
 
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """What one round adds to a worker's ledger, (d,) float64 each.
+    """One round's contribution to a worker's ledger; each field is (d,) float64.
 
     Args:
         updates: the pseudo-gradient.
         applied: how far the round moved this worker's model.
-        forgotten: the part of updates that was dropped for good.
+        forgotten: the part of `updates` that was dropped permanently.
     """
 
     updates: Tensor
@@ -57,20 +58,20 @@ class Entry:
         return Entry(zero, zero, zero)
 
     def at(self, entries: slice, d: int) -> Entry:
-        """Returns this entry, over some of d parameters, as one over all d, 0 elsewhere."""
+        """Pads this entry, which covers the range `entries`, with zeros to all d parameters."""
 
-        def whole(part: Tensor) -> Tensor:
+        def padded(part: Tensor) -> Tensor:
             vector = torch.zeros(d, dtype=torch.float64, device=host.CPU)
             vector[entries] = part
             return vector
 
-        return Entry(whole(self.updates), whole(self.applied), whole(self.forgotten))
+        return Entry(padded(self.updates), padded(self.applied), padded(self.forgotten))
 
     def with_unsent(self, delta: Tensor) -> Entry:
         """Returns the entry after an update was left out because it was not finite.
 
         Args:
-            delta: (d,) float32, the pseudo-gradient; its entries that are not finite count as 0.
+            delta: (d,) float32, the pseudo-gradient; its non-finite elements count as 0.
         """
         lost = host.to_cpu(delta).double().nan_to_num(0.0, 0.0, 0.0)
         return Entry(self.updates + lost, self.applied, self.forgotten + lost)
@@ -85,8 +86,8 @@ class Ledger:
     """One worker's record of all updates, in float64; pass it to `LocalSGD`, since it costs memory.
 
     Attributes:
-        start: (d,) the residual it began with, if one was restored.
-        updates, applied, forgotten: (d,) sums so far; 0 before the first round.
+        start: (d,) the initial residual, if one was restored from a checkpoint.
+        updates, applied, forgotten: (d,) the sums so far; 0 before the first round.
 
     Example:
         >>> import thinwire as tw
@@ -103,7 +104,7 @@ class Ledger:
     """
 
     def __init__(self) -> None:
-        zero = _nothing()
+        zero = _scalar_zero()
         self.start = self.updates = self.applied = self.forgotten = zero
 
     def book(self, entry: Entry, sign: int = 1) -> None:
@@ -114,7 +115,7 @@ class Ledger:
 
     @property
     def said(self) -> Tensor:
-        """The same as `applied`, under the name that it has in `books()` and `state_dict()`."""
+        """An alias of `applied`, which is stored as "said" in `books()` and `state_dict()`."""
         return self.applied
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -136,7 +137,7 @@ class Ledger:
 
         Args:
             exchange: the run's exchange.
-            mem: its state.
+            mem: the exchange's state.
             N: the number of workers.
         """
         return {
@@ -146,11 +147,11 @@ class Ledger:
 
 
 def unsent(exchange: Exchange, exchange_state: ExchangeState, N: int) -> Tensor:
-    """Returns the updates in a state that were not sent yet, (d,) float64, or () if it keeps none.
+    """Returns the unsent updates in an exchange's state, (d,) float64; a scalar 0 if it has none.
 
-    If workers mix models over a graph, the state is about models, and sums to zero.
+    The state of a gossip exchange describes models, not updates, and sums to zero over workers.
     """
-    total = _nothing()
+    total = _scalar_zero()
     for name, tensor in exchange_state.items():
         if (pending := exchange.state_field(name).pending) is not None:
             total = total + (N if pending == "mean" else 1) * host.to_cpu(tensor).double()
@@ -161,64 +162,64 @@ def conservation_error(books: list[dict[str, Tensor]]) -> float:
     """Returns ||start + updates - applied - residual - forgotten|| / ||updates||, each summed.
 
     Args:
-        books: `optimizer.books()` of every worker that ever took part. The residual of one that
-            has left must be booked as forgotten.
+        books: `optimizer.books()` of every worker that ever took part. The residual of a worker
+            that has left must be booked as forgotten.
     """
-    total = {name: sum((b[name] for b in books), _nothing()) for name in books[0]}
-    left = total["start"] + total["updates"] - total["said"] - total["residual"]
+    total = {name: sum((b[name] for b in books), _scalar_zero()) for name in books[0]}
+    unaccounted = total["start"] + total["updates"] - total["said"] - total["residual"]
     scale = max(float(b["updates"].norm()) for b in books)
-    return float((left - total["forgotten"]).norm()) / scale if scale else 0.0
+    return float((unaccounted - total["forgotten"]).norm()) / scale if scale else 0.0
 
 
-def _nothing() -> Tensor:
+def _scalar_zero() -> Tensor:
     return torch.zeros((), dtype=torch.float64, device=host.CPU)
 
 
 def recorded(
     state: RoundState, delta: Difference, exchange: Exchange, outer: Outer, ctx: RoundContext
 ) -> CommCoroutine[tuple[Exchanged, Entry]]:
-    """Runs `exchange_updates` with the same bits, and also returns the round's entry."""
+    """Runs `exchange_updates` with a bit-identical result, and also returns the ledger entry."""
     left_out = exchange.left_out if isinstance(exchange, ExcludingRanks) else ()
     inner = exchange.exchange if isinstance(exchange, ExcludingRanks) else exchange
     feedback, before, moved = getattr(inner, "feedback", None), state.exchange_state, delta[:]
-    began = state
+    start_state = state
     if isinstance(feedback, NoFeedback):
-        # The same round with a residual that is always empty: it shows what was left out.
-        telling = replace(inner, feedback=Feedback(permit="any"))  # type: ignore[call-arg]
-        exchange = ExcludingRanks(telling, left_out) if left_out else telling
+        # Run the round with a zero residual. The new residual is then the compression error.
+        with_feedback = replace(inner, feedback=Feedback(permit="any"))  # type: ignore[call-arg]
+        exchange = ExcludingRanks(with_feedback, left_out) if left_out else with_feedback
         empty = torch.full_like(moved, NOTHING)
-        began = replace(state, exchange_state=with_residual(before, empty))
-    done, shares = yield from _with_shares(exchange_updates(began, delta, exchange, outer, ctx))
-    direction, after = done.result
-    if isinstance(done.outer, Adopt):
+        start_state = replace(state, exchange_state=with_residual(before, empty))
+    exchanged, shares = yield from _with_shares(exchange_updates(start_state, delta, exchange, outer, ctx))
+    direction, after = exchanged.result
+    if isinstance(exchanged.outer, Adopt):
         direction = state.anchor - direction
-    # Only the sum over workers must agree, so a mean over fewer of them counts as one over all.
+    # Only the sum over workers must balance, so a mean over fewer workers is rescaled to all N.
     moved, applied = moved.double(), direction.double() * (1 - len(left_out) / ctx.N)
     forgotten = torch.zeros_like(moved)
     if isinstance(feedback, NoFeedback):
-        left = after["residual"].double()
-        forgotten = left + _cut(moved, left, shares, ctx.rank) if shares else left
+        coding_error = after["residual"].double()
+        forgotten = coding_error + _dropped_by_bound(moved, coding_error, shares, ctx.rank) if shares else coding_error
         after = {name: value for name, value in after.items() if name != "residual"}
-        done = replace(done, state=state, result=(direction, after))
+        exchanged = replace(exchanged, state=state, result=(direction, after))
     elif isinstance(feedback, Feedback) and ctx.rank not in left_out:
         m = before["residual"].double()
         forgotten = (1 - feedback.decay) * m
         if shares:
-            forgotten += _cut(moved + m - forgotten, after["residual"], shares, ctx.rank)
+            forgotten += _dropped_by_bound(moved + m - forgotten, after["residual"], shares, ctx.rank)
     elif isinstance(inner, Gossip):
-        # p and s sum to zero over workers, so what p does not hold is the coding error.
+        # p and s sum to zero over workers, so the part that p lacks is the compression error.
         u = sum((before[name].double() for name in ("owed", "s") if name in before), moved)
         forgotten = u + after["p"].double() - applied
-    if (kept := done.as_kept(after)) is not after:
-        forgotten += after["residual"] - kept["residual"]
-    return done, Entry(*(host.to_cpu(term) for term in (moved, applied, forgotten)))
+    if (stored_state := exchanged.as_kept(after)) is not after:
+        forgotten += after["residual"] - stored_state["residual"]
+    return exchanged, Entry(*(host.to_cpu(term) for term in (moved, applied, forgotten)))
 
 
-def _cut(u: Tensor, residual: Tensor, shares: Sequence[float], rank: int) -> Tensor:
-    """Returns what a bound has dropped of a rank's pending update u, given its new residual."""
+def _dropped_by_bound(u: Tensor, residual: Tensor, shares: Sequence[float], rank: int) -> Tensor:
+    """Returns the part of a rank's pending update u that a norm bound has dropped."""
     if not shares[rank]:
         return u - residual
-    # If updates were left out, the others count for more than an N-th each.
+    # If updates were excluded, each remaining update has a weight above 1/N.
     gain = len(shares) / (len(shares) - shares.count(0))
     return u - residual - gain * (shares[rank] * u - residual)
 
@@ -244,7 +245,7 @@ def _with_shares(
 def fold(
     exchange: Exchange, delta: Tensor, exchange_state: ExchangeState
 ) -> tuple[ExchangeState, Entry]:
-    """Returns the state after an update went into the residual instead of a round, and its entry.
+    """Adds an update to the residual instead of sending it; returns the new state and ledger entry.
 
     u = delta + m is the new residual. Without feedback the update is booked as forgotten.
 
@@ -253,10 +254,10 @@ def fold(
         delta: (d,) float32, the update.
         exchange_state: the exchange's state.
     """
-    nothing = torch.zeros_like(delta, dtype=torch.float64)
+    zeros = torch.zeros_like(delta, dtype=torch.float64)
     if "residual" not in exchange_state:
-        return exchange_state, Entry(delta.double(), nothing, delta.double())
+        return exchange_state, Entry(delta.double(), zeros, delta.double())
     feedback = getattr(exchange, "feedback", Feedback())
     pending = feedback.pending(delta, exchange_state)
     forgotten = delta.double() + exchange_state["residual"].double() - pending.double()
-    return {**exchange_state, "residual": pending}, Entry(delta.double(), nothing, forgotten)
+    return {**exchange_state, "residual": pending}, Entry(delta.double(), zeros, forgotten)

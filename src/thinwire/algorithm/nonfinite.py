@@ -1,4 +1,4 @@
-"""What all ranks do about a round that failed because of a NaN or an infinity."""
+"""Handles a round that failed because of a NaN or an infinity, identically on all ranks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine
 
 IN_A_ROW = 10
-"""Rounds that may fail one after another before the error is raised all the same."""
+"""The number of consecutive rounds that may fail before the error is raised under any policy."""
 
 
 def apply_policy(
@@ -30,20 +30,20 @@ def apply_policy(
 
     Args:
         error: the error that every rank raised in this round.
-        watch: its `nonfinite` is the policy.
-        refused: how many rounds have failed in a row, this one included.
+        watch: the settings whose `nonfinite` field is the policy.
+        refused: the number of consecutive failed rounds, including this one.
         can_exclude: whether this round can be repeated without some ranks.
-        forget: resets the inner optimizer's state where it is not finite, and returns for how many
+        forget: resets the inner optimizer's non-finite state, and returns the number of affected
             tensors.
         ctx: the round's context.
 
     Raises:
-        NonFiniteError: `watch` says so, or more than 10 rounds in a row have failed.
+        NonFiniteError: the policy is "raise", or more than 10 consecutive rounds have failed.
     """
     if watch.nonfinite == "raise" or refused > IN_A_ROW:
         raise error
     ranks = yield from find_nonfinite_ranks(error, ctx)
-    anew = forget()
+    reset_count = forget()
     excluded = ranks if can_exclude and watch.nonfinite == "drop" and len(ranks) < ctx.N else ()
     # Where several ranks hold a replica together, only the first one logs this.
     if ctx.key.shard == 0 and (ctx.rank == 0 or ctx.rank in ranks):
@@ -51,7 +51,7 @@ def apply_policy(
             "non-finite",
             "rank %d: %s. The round is %s; the inner optimizer's state is reset for %d tensors",
             ctx.rank, str(error).partition(". ")[0],
-            f"repeated without ranks {list(excluded)}" if excluded else "skipped", anew,
+            f"repeated without ranks {list(excluded)}" if excluded else "skipped", reset_count,
         )  # fmt: skip
     return excluded
 
@@ -74,7 +74,7 @@ def check_policy(watch: Watch, exchange: Exchange) -> None:
 def find_nonfinite_ranks(
     error: NonFiniteError, ctx: RoundContext
 ) -> CommCoroutine[tuple[int, ...]]:
-    """Returns the ranks with values that are not finite, equal on all; () if only the sum is.
+    """Returns the ranks with non-finite values, the same on all ranks; () if only the sum is.
 
     Cost: 2 steps of less than a hundred bytes, and only after such a round.
 
@@ -82,24 +82,25 @@ def find_nonfinite_ranks(
         error: the error that every rank raised in this round.
         ctx: the round's context.
     """
-    own = {"ranks": sorted({rank for rank, _ in error.found if rank >= 0})}
-    at = ctx.address(ctx.rank, WATCH_PART)
-    verdict = yield from decide(own, _all_named, at, ctx.N, 1 << 20)
-    return tuple(verdict["ranks"])
+    info = {"ranks": sorted({rank for rank, _ in error.found if rank >= 0})}
+    address = ctx.address(ctx.rank, WATCH_PART)
+    decision = yield from decide(info, _union_of_ranks, address, ctx.N, 1 << 20)
+    return tuple(decision["ranks"])
 
 
-def _all_named(infos: list[Info]) -> Info:
+def _union_of_ranks(infos: list[Info]) -> Info:
     return {"ranks": sorted({rank for info in infos for rank in info.get("ranks", [])})}
 
 
 def reset_nonfinite_state(inner: torch.optim.Optimizer) -> int:
-    """Deletes an inner optimizer's state of each tensor in which something is not finite.
+    """Deletes the inner optimizer's state for each tensor whose state has a NaN or an infinity.
 
     Args:
-        inner: after one step with a NaN its momenta would make every later step NaN.
+        inner: the optimizer. After one step with a NaN, its momentum would make all later steps
+            NaN.
 
     Returns:
-        The number of tensors.
+        The number of tensors whose state was deleted.
     """
     broken = [
         p

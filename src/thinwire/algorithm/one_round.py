@@ -61,11 +61,11 @@ class RoundState:
 
     def to(self, device: torch.device) -> RoundState:
         """Returns the state with its float vectors on `device`; other tensors stay on the host."""
-        held, outer = (
+        exchange_state, outer = (
             {n: t.to(device) if t.dim() == 1 and t.is_floating_point() else t for n, t in e.items()}
             for e in (self.exchange_state, self.outer)
         )
-        return RoundState(self.anchor.to(device), held, outer, self.round)
+        return RoundState(self.anchor.to(device), exchange_state, outer, self.round)
 
 
 def exchange_updates(
@@ -83,17 +83,17 @@ def exchange_updates(
     Raises:
         NonFiniteError, FrameError: the round failed; `state` is unchanged and can be used again.
     """
-    anchor, held = state.anchor, state.exchange_state
+    anchor, exchange_state = state.anchor, state.exchange_state
     if delta.is_plain and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
-        return Exchanged(state, delta, ((yield from mean), held), Adopt(), ctx)
+        return Exchanged(state, delta, ((yield from mean), exchange_state), Adopt(), ctx)
     if exchange.in_place:
-        outcome = yield from exchange.round(anchor, delta, held, ctx)
+        outcome = yield from exchange.round(anchor, delta, exchange_state, ctx)
         return Exchanged(state, delta, outcome, outer, ctx)
     # Other exchanges compute with whole float32 vectors, and may keep references to their inputs.
-    if "residual" in held:
-        held = with_residual(held, held["residual"].float())
-    direction, held = yield from exchange.round(anchor, delta, held, ctx)
-    return Exchanged(state, delta, (direction, held), outer, ctx)
+    if "residual" in exchange_state:
+        exchange_state = with_residual(exchange_state, exchange_state["residual"].float())
+    direction, exchange_state = yield from exchange.round(anchor, delta, exchange_state, ctx)
+    return Exchanged(state, delta, (direction, exchange_state), outer, ctx)
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,7 +139,7 @@ class Exchanged:
 
     def as_new_vectors(self, share: float = 1.0) -> RoundState:
         """Returns the same state as `apply` in new vectors, and overwrites nothing."""
-        state, (direction, held) = self.state, self.result
+        state, (direction, exchange_state) = self.state, self.result
         if self.outer.shapes:
             # Copy, since the direction may be a received payload that other workers still read.
             direction = host.like(direction).copy_(direction)
@@ -147,14 +147,14 @@ class Exchanged:
         if share != 1:
             direction = direction * host.float_(share)
         anchor, outer_state = self.outer.step(state.anchor, direction, state.outer)
-        return RoundState(anchor, self.as_kept(held), outer_state, state.round + 1)
+        return RoundState(anchor, self.as_kept(exchange_state), outer_state, state.round + 1)
 
-    def as_kept(self, held: ExchangeState) -> ExchangeState:
+    def as_kept(self, new_state: ExchangeState) -> ExchangeState:
         """Returns the exchange's new state, with its residual rounded if it is kept in bfloat16."""
-        old = self.state.exchange_state.get("residual")
-        if old is None or old.dtype == held["residual"].dtype:
-            return held
-        return with_residual(held, rounded(held["residual"], self.ctx.key.of_part(RESIDUAL_PART)))
+        old_residual = self.state.exchange_state.get("residual")
+        if old_residual is None or old_residual.dtype == new_state["residual"].dtype:
+            return new_state
+        return with_residual(new_state, rounded(new_state["residual"], self.ctx.key.of_part(RESIDUAL_PART)))
 
 
 def one_round(

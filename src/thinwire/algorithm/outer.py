@@ -1,4 +1,4 @@
-"""Outer steps: anchor, direction -> anchor."""
+"""Outer steps, which move the global model (the anchor) along the mean update (the direction)."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class Outer(Value, ABC):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        # Not inherited, as Python does not inherit `__hash__` past an `__eq__`: a subclass with a
-        # `step` of its own would else train with its parent's rule, without a word.
+        # Not inherited, just as `__hash__` is not inherited past an `__eq__`. Otherwise a subclass
+        # that overrides only `step` would silently train with its parent's rule.
         cls.by_pieces = "step_in_place" in vars(cls)
         cls.shapes = cls.shape_direction is not Outer.shape_direction
 
@@ -58,26 +58,26 @@ class Outer(Value, ABC):
         Args:
             anchor: (d,) float32.
             direction: (d,) float32, the mean pseudo-gradient, in parameter units.
-            state: what `init` or the last step returned.
+            state: the state that `init` or the last step returned.
         """
 
     def for_model(self, model: nn.Module) -> Outer:
-        """Returns this step with what it must know of a model's layers, as settings."""
+        """Returns this step with its settings completed from the model's layers."""
         return self
 
     def shape_direction(self, direction: Tensor, spans: Spans) -> None:
-        """Changes the mean update of whole tensors in place, before the step; by default not.
+        """Transforms the mean update of whole tensors in place before the step; a no-op by default.
 
         Args:
             direction: (spans.d,) float32.
-            spans: its tensors, or a rank's shards of them.
+            spans: the names and shapes of the direction's tensors, or of this rank's shards.
         """
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         """Does the same as `step` for a piece of the model, and overwrites all three arguments.
 
-        A class that defines it needs no vector of the model's size in a round. One that does not,
-        also a subclass of one that does, gets whole vectors in `step`.
+        A class that defines this method needs no model-sized temporary vector in a round. Any other
+        class gets whole vectors in `step`, even if its parent class defines this method.
         """
         raise NotImplementedError(f"{self!r} steps whole vectors only")
 
@@ -123,22 +123,23 @@ class Evened(Outer):
 
     The update of each hidden matrix gets a perpendicular part that lengthens its weak directions.
     Vectors, embeddings and narrow matrices do not; `Isotropic` says which matrices are narrow.
-    Experts that are stacked in one tensor count as a matrix each. All are multiplied by the outer
-    step size; see `gains`. Decoupled weight decay, and a single worker's update, stay as they are.
+    Experts that are stacked in one tensor count as one matrix each. All updates are multiplied by
+    the outer step size; see `gains`. Decoupled weight decay stays unchanged, and so does the update
+    of a run with a single worker.
 
-    thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
-    weights are, as Prodigy's do, it gets the plain mean, and the log says so.
+    thinwire tests the optimizer on a small copy of the model. If its steps depend on the weights'
+    values, as Prodigy's do, the plain mean is used instead, and the log says so.
 
-    A tensor's step size is damped while it oscillates, and a worker trains ahead of the anchor by a
-    part of what it has not sent yet. That keeps the rounds stable; see
-    docs/concepts/local-steps.md. If a run diverges all the same, the log says so, and no further
+    A tensor's step size is damped while the tensor oscillates, and a worker trains ahead of the
+    anchor by a part of its unsent update. That keeps the rounds stable; see
+    docs/concepts/local-steps.md. If a run diverges nevertheless, the log says so, and no further
     update is orthogonalized or lengthened.
 
-    Memory: 2 bytes a parameter during a round.
+    Memory: 2 bytes per parameter during a round.
 
     Args:
-        plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
-            adds the embeddings of a module; of bare parameters it cannot know them.
+        plain: name patterns of further tensors that are not orthogonalized, such as ("*head*",).
+            `LocalSGD` adds a module's embeddings, but cannot find them among bare parameters.
         without: the parts to switch off, for an ablation, such as ("lookahead", "damping");
             docs/concepts/local-steps.md lists them.
 
@@ -147,7 +148,8 @@ class Evened(Outer):
         (2.0, 2.0)
 
     Source: IsoLoCo (arXiv 2607.03011).
-    Differs: it evens out the mean, which would amplify the noise of compression, and tunes a rate.
+    Differs: IsoLoCo orthogonalizes the mean, which would amplify the noise of compression, and
+        tunes an outer learning rate.
     """
 
     plain: tuple[str, ...] = ()
@@ -162,22 +164,22 @@ class Evened(Outer):
                     f"without={part!r}: the default method has no such part. Choose from "
                     f"{', '.join(PARTS)}"
                 )
-        # Ranks compare their settings, and the order means nothing.
+        # Sorted, since ranks compare their settings and the order is irrelevant.
         object.__setattr__(self, "without", tuple(sorted({*self.without})))
 
     def for_model(self, model: nn.Module) -> Outer:
-        return replace(self, plain=_with_tables(self.plain, model))
+        return replace(self, plain=_with_embeddings(self.plain, model))
 
     def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
-        """Returns the outer step size of hidden matrices, and that of all others; they are equal.
+        """Returns the outer step sizes of hidden matrices and of other tensors, which are equal.
 
         Args:
-            N: workers.
+            N: the number of workers.
             adaptive: whether the inner optimizer normalizes its steps.
-            turn: how many rounds these tensors have had.
+            turn: the number of rounds that these tensors have completed.
         """
-        both = step_size.warmed_up(step_size.for_workers(N, adaptive), turn)
-        return both, both
+        gain = step_size.warmed_up(step_size.for_workers(N, adaptive), turn)
+        return gain, gain
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}
@@ -193,25 +195,25 @@ class Evened(Outer):
 
 @dataclass(frozen=True, repr=False)
 class Isotropic(Outer):
-    """Gives all singular values of each hidden matrix's mean update their mean, then steps by `lr`.
+    """Sets each hidden matrix update's singular values to their mean, then steps by `lr`.
 
-    Averaging after local steps shrinks the directions in which workers disagree; this restores
-    them. It sends no byte more, keeps no state, and replicas stay bit-identical on all devices.
-    `Evened` needs no tuned rate, and is much cheaper on a GPU.
+    Averaging after local steps shrinks the directions in which workers disagree; orthogonalizing
+    the mean update restores them. This sends no extra bytes and keeps no state, and replicas stay
+    bit-identical on all devices. `Evened` needs no tuned rate, and is much cheaper on a GPU.
 
     A convolution counts as a matrix with one row for each output channel. Vectors, embeddings and
-    an output layer of their shape are not evened out, and step by `plain_lr`. A matrix with a side
-    under 32, or with one side over 16 times the other, takes the mean update as it is: most
-    adapters do, and train as with `Average`. Each rank of a site evens out its own rows, so the
-    result depends on the number of ranks.
+    an output layer with an embedding's shape are not orthogonalized, and step by `plain_lr`. A
+    narrow matrix, with a side under 32 or one side over 16 times the other, takes the mean update
+    unchanged. Most adapters are narrow, and train as with `Average`. Each rank of a sharded replica
+    orthogonalizes its own rows, so the result depends on the number of ranks.
 
     Args:
         lr: the outer learning rate of hidden matrices.
-        plain_lr: that of vectors and embeddings; by default `lr`.
-        tile: matrices are evened out in tiles of at most `tile` by 4 `tile` entries. The work for
-            an entry grows with it.
-        plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
-            adds the embeddings of a module; of bare parameters it cannot know them.
+        plain_lr: the outer learning rate of vectors and embeddings; by default `lr`.
+        tile: matrices are orthogonalized in tiles of at most `tile` by 4 `tile` elements. The work
+            per element grows with the tile size.
+        plain: name patterns of further tensors that are not orthogonalized, such as ("*head*",).
+            `LocalSGD` adds a module's embeddings, but cannot find them among bare parameters.
 
     Example:
         >>> from thinwire.base.flat import Spans
@@ -237,7 +239,7 @@ class Isotropic(Outer):
         _check_patterns(self, self.plain)
 
     def for_model(self, model: nn.Module) -> Outer:
-        return replace(self, plain=_with_tables(self.plain, model))
+        return replace(self, plain=_with_embeddings(self.plain, model))
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}
@@ -267,8 +269,8 @@ def _check_patterns(owner: Outer, plain: tuple[str, ...]) -> None:
         of_kind(owner, "each of plain", pattern, str)
 
 
-def _with_tables(plain: tuple[str, ...], model: nn.Module) -> tuple[str, ...]:
-    """Returns these patterns with a model's embeddings, and an output layer of their shape."""
+def _with_embeddings(plain: tuple[str, ...], model: nn.Module) -> tuple[str, ...]:
+    """Adds the names of the model's embeddings, and of an output layer of the same shape."""
     tables = [m.weight for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)]
     last = [p for p in model.parameters() if p.dim() == 2][-1:]
     tables += [p for p in last if any(p.shape == table.shape for table in tables)]
@@ -282,14 +284,15 @@ def check_on_master(owner: object, outer: Outer) -> None:
     of_kind(owner, "outer", outer, Outer)
     if outer.shapes or isinstance(outer, Evened):
         raise ConfigError(
-            f"{type(owner).__name__} steps at each update of a single worker, and {outer!r} needs "
-            "the mean of all: use it in a process group, an elastic group or a bucket"
+            f"{type(owner).__name__} takes an outer step for each single update, but {outer!r} "
+            "needs the mean of all workers' updates: use it in a process group, an elastic group "
+            "or a bucket"
         )
 
 
 @dataclass(frozen=True, repr=False)
 class Adopt(Outer):
-    """Takes the received vector as the new anchor, where a master or hub makes the outer step.
+    """Takes the received vector as the new anchor, because a master or hub took the outer step.
 
     Example:
         >>> Adopt().step(torch.tensor([1.0]), torch.tensor([0.25]), {})
@@ -352,13 +355,13 @@ class Nesterov(Outer):
 class DelayedNesterov(Outer):
     """Nesterov for a hub that steps at every update: the momentum moves only every `every` updates.
 
-    anchor -= lr direction; every n-th time b = mu b + (sum of the n directions), and also
-    anchor -= lr mu b. Plain Nesterov would apply its momentum at each late, small update.
+    anchor -= lr direction. Every n-th time, b = mu b + (sum of the n directions), and also
+    anchor -= lr mu b. Plain Nesterov would apply its momentum at each stale, small update.
 
     Args:
         lr: the outer learning rate.
         momentum: mu.
-        every: updates between two moves of the momentum; the paper takes N.
+        every: n, the number of updates between two momentum steps; the paper uses N.
 
     Example:
         >>> outer = DelayedNesterov(lr=1.0, momentum=0.5, every=2)

@@ -1,17 +1,20 @@
-"""What `H="auto"` and `late="auto"` choose, given how long rounds and local steps take.
+"""The choices of `H="auto"` and `late="auto"`, given how long rounds and local steps take.
 
-A round's time is compression, on the worker's own processor, and the wait for the link and for
-slower workers. There are three ways to spend less on it, and each costs loss:
+A *stage* fixes three settings from some round on: H, the number of steps that overlap with a round
+(`late`), and a *sparsity* n, which limits an update's density to 1/n (0 for no limit).
+
+A round's time consists of compression, on the worker's own processor, and the wait for the link and
+for slower workers. There are three ways to spend less time on rounds, and each raises the loss:
 
 - Overlap hides the wait, but not the compression, which competes with the steps.
 - A larger H spreads both over more steps. A step of overlap costs about as much loss as a step of
-  H (bench/results/suite.md), so a stage's delay is H + late.
-- A sparser update shortens the part of the wait that is bandwidth, and no other part.
+  H (bench/results/suite.md), so a stage's *delay* is H + late.
+- A sparser update shortens only the part of the wait that is due to bandwidth.
 
-`next_stage` gives each H the densest update that the link carries within its steps. Of these stages
-it finds the fastest. If others are nearly as fast, it takes the one with the least delay.
-H and sparsity have limits, beyond which the loss suffers more than time is gained. There workers
-wait. bench/results/budgets.md measures the result.
+`next_stage` gives each H the densest update that the link carries within H steps, and finds the
+fastest of these stages. If several are nearly as fast, it takes the one with the least delay. H and
+sparsity have limits, beyond which the higher loss outweighs the time saved. At these limits,
+workers wait for the link. bench/results/budgets.md measures the result.
 """
 
 from __future__ import annotations
@@ -25,62 +28,64 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base.schedules import FIRST_STAGE, FLUSH_SMALL, Stage
 
 LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256)
-"""The values of H. Below 4 the loss hardly improves."""
+"""The candidate values of H. Below 4 the loss hardly improves."""
 SPARSITIES = (3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 48, 64, 100)
-"""The values of `Stage.sparsity`. With its positions, every second entry weighs as much as all."""
+"""The candidate values of `Stage.sparsity`. There is no 2, since half of the elements with their
+positions take as many bytes as all elements."""
 USUAL_H = FIRST_STAGE.H
-"""Any run may have rounds of so many steps. Only longer ones need a reason."""
+"""Any run may use this H. A larger H needs one of the reasons below."""
 ROUNDS = 100
 """H may grow to the steps taken so far, divided by this."""
 USUAL_DELAY = 2 * USUAL_H
-"""That of a usual round with full overlap."""
+"""The delay of a stage with `USUAL_H` steps and full overlap."""
 ROUNDS_IF_COSTLY = 4
-"""If compression is costly, H may grow to the steps taken so far over this, within `USUAL_DELAY`.
-The first rounds stay short, since the model moves fastest in them."""
+"""If compression is costly, H may grow to the steps taken so far divided by this, up to
+`USUAL_DELAY`. The first rounds stay short, since the model moves fastest in them."""
 ROUNDS_ON_SLOW_LINK = 10
-"""If the link cannot carry a dense update in `USUAL_H` steps, H may be so large that the whole run
-has only so many rounds."""
+"""If the link cannot carry a dense update in `USUAL_H` steps, H may grow until the whole run has
+only this many rounds."""
 ROUNDS_IF_BILLED = 400
 MAX_BILLED_H = 128
-"""If bytes cost money, H is at least the steps taken so far over the first, up to the second."""
+"""If traffic is billed, H is at least min(steps taken so far / ROUNDS_IF_BILLED, MAX_BILLED_H)."""
 TURNOVER_IN_RUNS = 1.67
 TURNOVER_IN_ROOTS = 22.5
-"""An entry waits in a residual for about H times the sparsity: the turnover, in steps. It may be so
-many times a run's steps, and so many times their square root. Training from scratch falls off a
-cliff beyond that: the suite's GPT ends 2 % above one machine's loss with a turnover of 384 in 300
-steps, and 24 % with 480. In 1,200 steps it loses nothing with 480, and 11 % with 960."""
+"""An element waits in a residual for about H times the sparsity steps, which is called the
+turnover. In a run of T steps, it is limited to TURNOVER_IN_RUNS T and to TURNOVER_IN_ROOTS sqrt(T).
+Beyond that, training from scratch degrades sharply: in 300 steps, the benchmark suite's GPT ends
+2 % above one machine's loss with a turnover of 384, and 24 % with 480. In 1,200 steps it loses
+nothing with 480, and 11 % with 960."""
 ASSUMED_STEPS = 320
-"""A run of unknown length is taken to have so many steps, or twice those that it has taken."""
+"""A run of unknown length is assumed to have this many steps, or twice the steps taken so far."""
 TRUSTED_STEPS = 640
 TRUSTED_GROWTH = 8
-"""A script may plan a thousand epochs, and stop early. So for H, a run counts as no longer than
-the first number, or the second times the steps that it has taken."""
+"""A script may plan a thousand epochs, and stop early. So when H is chosen, a run's length counts
+as at most max(TRUSTED_STEPS, TRUSTED_GROWTH times the steps taken so far)."""
 FILL = 0.9
 BLOCKING_FILL = 0.1
-"""The share of H steps that a round should take: if it overlaps with them, and if they wait."""
+"""The fraction of H steps that a round should take, if it is overlapped or blocking."""
 LAST_ROUND = 1 / 6
-"""The last round may take this share of the run's steps, since all that it leaves out is lost."""
+"""The last round may take this fraction of the run's steps, since whatever it omits is lost."""
 MAX_LAST_H = 1.75
-"""The last round has up to so many times H steps, so that it begins with the run's last step."""
+"""The last round has up to this many times H steps, so that it begins with the run's last step."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
 NEARER = 1.015
-"""The same for machines of unequal speed, where the slower ones may add only a few percent, and
-where compression takes the time."""
+"""Replaces `NEAR` if compression is costly, and for machines of unequal speed, where the slower
+machines may add only a few percent."""
 MIN_STAY = 8
 MAX_STAY = 500
-"""A stage that is fast enough stays for a quarter of the rounds so far, within these limits."""
+"""A stage that is fast enough is kept for a quarter of the rounds so far, within these limits."""
 MARGIN = 1.1
-"""An overlapped round gets this much more time than a slow one has taken."""
+"""An overlapped round is given this multiple of the time that a slow round has taken."""
 
 
 class Cost(NamedTuple):
     """How long a round takes, in local steps.
 
     Args:
-        coding: what its own processor does: orthogonalizing, compressing, decoding and applying.
-        wire: the waits for the link, one for each of the last rounds.
-        rounds: how many rounds there are in H steps: one for each fragment.
+        coding: the time of computation: orthogonalizing, compressing, decoding and applying.
+        wire: the wait for the link in each recent round.
+        rounds: the number of rounds in H steps, which is one per fragment.
         take_turns: see `Budget`.
     """
 
@@ -100,21 +105,21 @@ class Cost(NamedTuple):
         return self.slow <= self.coding / 2 and not self.take_turns
 
     def waits(self, late: int) -> float:
-        """Returns for how many steps a worker waits for the link in an average round."""
+        """Returns a worker's mean wait for the link per round, with `late` steps of overlap."""
         # Half of the compression comes before the wait.
         hidden = max(0.0, late - self.coding / 2)
         return fmean(max(0.0, wire - hidden) for wire in self.wire)
 
 
 class Budget(NamedTuple):
-    """What rounds cost on a link, in local steps, for any size of an update.
+    """The cost model of a round on some link, in local steps, for any update size.
 
     Args:
         coding: as in `Cost`.
-        waits: one for each of the last rounds.
-        size: returns the bytes of an update, given its round and its `Stage.sparsity`.
-        knows_latency: False while the waits may be all latency, though they count as bandwidth.
-        take_turns: whether the workers take turns in coming last, so that all of them wait.
+        waits: the latency and the time per byte of each recent round.
+        size: returns an update's size in bytes, given its round and its `Stage.sparsity`.
+        knows_latency: False while the waits count as bandwidth, but might be all latency.
+        take_turns: whether the slowest worker changes between rounds, so that all workers wait.
     """
 
     coding: float
@@ -147,7 +152,7 @@ class Budget(NamedTuple):
         return Cost(self.coding, [wait.of(size) for wait in self.waits], take_turns=self.take_turns)
 
     def sparsity_for(self, round: int, steps: float, sparsest: float) -> int:
-        """Returns the least sparsity with which a round fits into some steps, or comes closest."""
+        """Returns the least sparsity with which a round fits into `steps`, or comes closest."""
         usual = self.usual
         fixed = self.coding + usual.latency
         # Once the bytes are a third of a round's time, fewer of them save little.
@@ -163,14 +168,14 @@ class Budget(NamedTuple):
 
 
 class Run(NamedTuple):
-    """What the choice of a round's stage depends on, beside its `Budget`.
+    """The facts about a run that the choice of a stage depends on, besides the `Budget`.
 
     Args:
-        position: the run's steps before those of this round.
-        total: the step at which it ends; 0 if that is not known.
+        position: the number of the run's steps before this round's steps.
+        total: the step at which the run ends; 0 if unknown.
         overlaps: False if the program would wait for an overlapped round at once.
-        is_billed: whether bytes cost money.
-        multiple: of which H must be one, so that a round ends with a step of every machine.
+        is_billed: whether traffic costs money.
+        multiple: H must be a multiple of this, so that a round ends with a step of every machine.
     """
 
     position: int
@@ -181,12 +186,12 @@ class Run(NamedTuple):
 
     @property
     def has_end(self) -> bool:
-        """Whether the step at which it ends is known, and not yet passed."""
+        """Whether the run's last step is known, and has not been passed."""
         return self.total >= self.position
 
     @property
     def length(self) -> int:
-        """Its steps, known or assumed."""
+        """The run's total number of steps, known or assumed."""
         return self.total if self.has_end else max(ASSUMED_STEPS, 2 * self.position)
 
     def whole(self, H: int) -> int:
@@ -194,18 +199,18 @@ class Run(NamedTuple):
         return self.multiple * max(1, round(H / self.multiple))
 
     def sparsest(self, H: int) -> float:
-        """Returns the largest sparsity that its rounds of H steps may have."""
+        """Returns the largest sparsity that this run allows for rounds of H steps."""
         turnover = min(TURNOVER_IN_RUNS * self.length, TURNOVER_IN_ROOTS * math.sqrt(self.length))
         return turnover / H
 
 
 def delay(stage: Stage) -> int:
-    """Returns what a stage costs in loss, as the H that costs as much without overlap."""
+    """Returns a stage's cost in loss, as the H that would cost the same without overlap."""
     return stage.H + stage.late
 
 
 def slowdown(stage: Stage, cost: Cost) -> float:
-    """Returns the time of a stage's steps and rounds, divided by that of its steps alone.
+    """Returns the time of a stage's steps and rounds, divided by the time of the steps alone.
 
     Example:
         >>> slowdown(Stage(0, H=8, late=2), Cost(coding=0.0, wire=[1.0, 10.0]))
@@ -215,7 +220,7 @@ def slowdown(stage: Stage, cost: Cost) -> float:
 
 
 def ladder(run: Run, is_tight: bool = False) -> list[int]:
-    """Returns the values of H that a run may choose, on a link that `Budget.is_tight` or not.
+    """Returns the values of H that a run may choose; for `is_tight`, see `Budget.is_tight`.
 
     Example:
         >>> ladder(Run(8, total=300)), ladder(Run(8, total=300), is_tight=True)
@@ -234,15 +239,15 @@ def ladder(run: Run, is_tight: bool = False) -> list[int]:
     return [H for H in LADDER if shortest <= H <= longest]
 
 
-def _lengths(run: Run, budget: Budget) -> dict[int, int]:
-    """Returns the values of H, each with the most steps that its rounds may overlap."""
+def _max_overlap_by_H(run: Run, budget: Budget) -> dict[int, int]:
+    """Returns the candidate values of H, each with the maximum number of overlapped steps."""
     lengths = {H: H for H in map(run.whole, ladder(run, budget.is_tight))}
     if not budget.is_costly:
         return lengths
     # Overlap hides no compression, so the run may spend the same delay on a larger H instead.
     longest = min(USUAL_DELAY, run.position // ROUNDS_IF_COSTLY)
     longer = [H for H in map(run.whole, LADDER) if max(lengths) < H <= longest]
-    # The longer the rounds, the further apart are workers that take turns in coming last.
+    # If the slowest worker changes between rounds, longer rounds leave the workers further apart.
     return lengths | {H: USUAL_H if budget.take_turns else USUAL_DELAY - H for H in longer}
 
 
@@ -264,12 +269,12 @@ def first_stages(budget: Budget, run: Run) -> list[Stage]:
     second = _as_last_round(usual, 1, budget, run)
     if second == FIRST_STAGE:
         return [FIRST_STAGE]
-    # Round 0 is on its way during the steps of round 1.
+    # Round 0 is in flight during the steps of round 1.
     return [usual._replace(first=0, H=FIRST_STAGE.H), second._replace(first=1)]
 
 
 def next_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
-    """Returns the stage from round `first` on; one equal to `now` if that is still good enough."""
+    """Returns the stage from round `first` on, which equals `now` if that is still good enough."""
     return _as_last_round(_usual_stage(now, first, budget, run), first, budget, run)
 
 
@@ -277,31 +282,32 @@ def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
     fill = FILL if run.overlaps else BLOCKING_FILL
     limits = [
         Stage(first, H, late, budget.sparsity_for(first, fill * H, run.sparsest(H)))
-        for H, late in _lengths(run, budget).items()
+        for H, late in _max_overlap_by_H(run, budget).items()
     ]
     H = run.whole(now.H)
-    kept = now._replace(H=H, late=min(now.late, H))
-    near = NEARER if budget.is_costly or run.multiple > 1 else NEAR
-    best, tolerated = _best(limits, lambda n: budget.cost(first, n), run.overlaps, near)
-    is_starved = budget.size(first, kept.sparsity) < 0.75 * budget.size(first, best.sparsity)
+    current = now._replace(H=H, late=min(now.late, H))
+    tolerance = NEARER if budget.is_costly or run.multiple > 1 else NEAR
+    best, tolerated = _best(limits, lambda n: budget.cost(first, n), run.overlaps, tolerance)
+    is_too_sparse = budget.size(first, current.sparsity) < 0.75 * budget.size(first, best.sparsity)
     is_too_short = limits[0].H > H
     # A sparse stage rests on estimates of bandwidth, which the first rounds improve quickly.
-    is_recent = _is_recent(kept, first, 0 if kept.sparsity else MIN_STAY)
-    is_good = is_recent or (_is_short(kept, best) and not is_starved)
-    stays = is_good and _is_fast(kept, budget.cost(first, kept.sparsity), tolerated, run.overlaps)
-    return kept if stays and not is_too_short else best
+    is_recent = _is_recent(current, first, 0 if current.sparsity else MIN_STAY)
+    is_good = is_recent or (_is_short(current, best) and not is_too_sparse)
+    stays = is_good and _is_fast(current, budget.cost(first, current.sparsity), tolerated, run.overlaps)
+    return current if stays and not is_too_short else best
 
 
 def _as_last_round(stage: Stage, first: int, budget: Budget, run: Run) -> Stage:
-    """Returns the stage of the run's last round, if this is that round; else the given one."""
-    left = run.total - run.position
+    """Returns the stage adapted to the run's last round, or unchanged for any other round."""
+    steps_left = run.total - run.position
     is_slow = stage.late > 0 or stage.H > USUAL_H
-    if is_slow and 0 < left < MAX_LAST_H * stage.H:
-        # Else the run would wait for a round on its way, and then for one with its last few steps.
-        stage = Stage(first, left, 0, _last_sparsity(first, stage, budget, run))
-    may_flush = 0 < left <= stage.H and not stage.sparsity
+    if is_slow and 0 < steps_left < MAX_LAST_H * stage.H:
+        # Otherwise the run would wait for a round in flight, and then for another round with only
+        # the last few steps.
+        stage = Stage(first, steps_left, 0, _last_sparsity(first, stage, budget, run))
+    may_flush = 0 < steps_left <= stage.H and not stage.sparsity
     if may_flush and budget.size(first, FLUSH_SMALL) > budget.size(first, 0):
-        # What stays in the residuals is not saved, and may be most of a bias or of a small head.
+        # The saved model lacks the residuals, which may hold most of a bias or of a small head.
         return stage._replace(first=first, sparsity=FLUSH_SMALL)
     return stage
 
@@ -312,7 +318,7 @@ def _last_sparsity(round: int, stage: Stage, budget: Budget, run: Run) -> int:
 
 
 def next_lateness(now: Stage, first: int, cost: Cost, overlaps: bool = True) -> Stage:
-    """Returns the stage of `late="auto"` from a round on, whose H stays that of `now`.
+    """Returns the stage that `late="auto"` chooses from round `first` on; H stays unchanged.
 
     Example:
         >>> [next_lateness(Stage(0, 8, 0), 100, Cost(0.0, [n])).late for n in (0.1, 2.0, 50.0)]
@@ -324,7 +330,7 @@ def next_lateness(now: Stage, first: int, cost: Cost, overlaps: bool = True) -> 
 
 
 def _best(
-    limits: Sequence[Stage], cost_at: Callable[[int], Cost], overlaps: bool, near: float
+    limits: Sequence[Stage], cost_at: Callable[[int], Cost], overlaps: bool, tolerance: float
 ) -> tuple[Stage, float]:
     """Returns the best of these stages, perhaps with less overlap, and a tolerable slowdown."""
     slowdowns = {}
@@ -337,13 +343,16 @@ def _best(
             stage = limit._replace(late=late)
             slowdowns[stage] = slowdown(stage, cost)
     fastest = min(slowdowns.values())
-    fast = (stage for stage, own in slowdowns.items() if own <= near * fastest)
+    fast = (stage for stage, stage_slowdown in slowdowns.items() if stage_slowdown <= tolerance * fastest)
     # An overlapped round also takes memory, so a blocking one wins a tie.
-    return min(fast, key=lambda stage: (delay(stage), stage.late)), near**2 * fastest
+    return min(fast, key=lambda stage: (delay(stage), stage.late)), tolerance**2 * fastest
 
 
 def _is_recent(stage: Stage, round: int, min_rounds: int) -> bool:
-    """Times vary, and each change is a line in the log and an entry in the schedule."""
+    """Returns whether a stage began too recently to be replaced.
+
+    Timings vary, and each change adds a line to the log and an entry to the schedule.
+    """
     return round - stage.first < min(max(min_rounds, round // 4), MAX_STAY)
 
 

@@ -1,4 +1,4 @@
-"""Traffic, measured: the bytes of every frame, by kind and direction, and of each round."""
+"""Measured traffic: the bytes of all frames by kind and direction, and a report for each round."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REPAIR = "REPAIR"
 KEYS = {int(kind): kind.name for kind in Kind} | {
     Kind.UPDATE: "SAID", Kind.PARTS: "SAID", Kind.REPAIR_REQUEST: "PLEA",
 }  # fmt: skip
-"""The key under which each kind of frame is counted; programs and saved states know these."""
+"""The key under which each kind of frame is counted. Programs and saved states rely on the keys."""
 UP = (
     *(KEYS[k] for k in (Kind.UPDATE, Kind.ALARM, Kind.CHANGED, Kind.SILENCE)),
     *(KEYS[k] for k in (Kind.REPAIR_REQUEST, Kind.NUMBER)),
@@ -45,47 +45,46 @@ PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
 LONG_HELD = 10
-"""Rounds in a row after which the log asks to look at that machine."""
+"""The number of consecutive down-weighted rounds after which the log asks to check the machine."""
 LOOK = f", for the {LONG_HELD}th round in a row. Look at that machine and its data"
 
 
 HeldBack = tuple[tuple[int, float, int], ...]
-"""Workers whose updates were much longer than the others': rank, the share with which its update
-counted, from 0 to 1, and for how many rounds in a row."""
+"""A (rank, weight from 0 to 1, consecutive rounds) triple for each worker whose update was
+down-weighted because its norm was much larger than the other updates' norms."""
 
 
 class Stats:
     """Counts the frames of one worker; every figure is a sum of `len(frame)`.
 
-    The attributes count this rank's frames. `link`, `ddp_link` and the text are those of the link
-    that it shares with the other ranks of its machine. The run's figure is that of the busiest
-    link; see `thinwire.base.busiest`.
+    The attributes count this rank's frames. `link`, `ddp_link` and the printed text describe the
+    link that this rank shares with the other ranks of its machine. The figure for a whole run is
+    the figure of its busiest link; see `thinwire.base.busiest`.
 
     Attributes:
         framed: bytes of the frames this worker made, by kind. As in the papers, each frame counts
-            once, however many receive it, and also if this worker itself does.
+            once, however many ranks receive it, including this rank.
         sent: bytes of frames sent to other ranks, by kind, each copy counted.
         received: bytes of frames received from other ranks, by kind.
         reduced: dense bytes given to the engine's all-reduce, which makes no frames.
-        lost: frames this worker waited for that never came.
-        repairs: dense rounds among this worker and its neighbours, which replaced what it had
-            missed; their bytes are "REPAIR" in the counts by kind.
-        rounds: rounds done.
-        gradients: bytes of a float32 gradient for each local step of these rounds.
-        spared: by how many bytes DDP's gradients would have been smaller than that, since they
-            are sparse or have 16 bits.
+        lost: the number of expected frames that never arrived.
+        repairs: the number of dense rounds with the neighbours that replaced lost messages. Their
+            bytes are "REPAIR" in the counts by kind.
+        rounds: the number of completed rounds.
+        gradients: the bytes of one float32 gradient for each local step of these rounds.
+        spared: the part of `gradients` that DDP would not have sent, because its gradients are
+            sparse or have 16 bits.
         program: bytes that the program's own collectives have put on this worker's link.
         stayed: the bytes of "sent", "received" and "program" that did not cross the link, or that
-            another rank counts for it.
-        shared: with which ranks this one shares its link.
-        speaks: whether this rank sends its whole site's update, and not only its own part.
-        unknown: above 0 if the program's or DDP's bytes cannot be told, so that no ratio is given.
-        shares: the share with which each rank's update counted in the last round, if there is a
-            bound.
-        held: by rank, the rounds in a row in which its update counted less than half.
-        witness: called with each frame this worker makes, once, and each that it receives; None to
-            call nothing.
-        link_meter: in join mode, counts all that crosses the machine's link, not only the frames.
+            another rank counts for this link.
+        shared: describes the ranks that share this rank's link.
+        speaks: whether this rank sends the whole update of a sharded replica, not only its shard.
+        unknown: above 0 if the program's or DDP's bytes are unknown, so that no ratio is reported.
+        shares: the weight of each rank's update in the last round, if the exchange has a bound.
+        held: by rank, the number of consecutive rounds in which its update's weight was below 0.5.
+        witness: an optional callback, which is called once with each frame that this worker makes,
+            and with each frame that it receives.
+        link_meter: in join mode, counts all bytes on the machine's link, not only the frames.
     """
 
     def __init__(self) -> None:
@@ -112,9 +111,9 @@ class Stats:
         """Counts a finished round.
 
         Args:
-            d: parameters.
-            N: workers; 0 if their number is not fixed.
-            local_steps: of the round.
+            d: the number of parameters.
+            N: the number of workers; 0 if it is not fixed.
+            local_steps: the number of local steps in the round.
             dense: the bytes of the model and of a gradient, as DDP would send them; None for 4 d.
         """
         self.rounds += 1
@@ -127,9 +126,10 @@ class Stats:
         """Counts bytes that a collective of the program has put on this rank's link.
 
         Args:
-            size: the bytes.
-            sharing: how many ranks on this link take part, for all of which a ring passes it once;
-                None for all on it, 0 if the collective reaches no other machine.
+            size: the number of bytes.
+            sharing: the number of ranks on this link that take part; a ring sends the bytes once
+                for all of them. None means all ranks on the link, and 0 means that the collective
+                reaches no other machine.
         """
         self.program += size
         sharing = self.shared.ranks if sharing is None else sharing
@@ -137,36 +137,36 @@ class Stats:
             self.stayed["program"] += size - (size // sharing if sharing else 0)
 
     def add_start(self, start: Stats) -> None:
-        """Adds the frames that the worker has exchanged before these counters were made."""
+        """Adds the frames that the worker exchanged at start-up, before these counters existed."""
         self.sent.update(start.sent)
         self.received.update(start.received)
         self.stayed.update(start.stayed)
 
     def leave_out(self, near: Sequence[int]) -> None:
-        """Takes the frames so far from and to these ranks off the link: they share this machine."""
-        for (way, rank), size in self._by_rank.items():
+        """Stops counting past frames to and from these ranks of the same machine as link bytes."""
+        for (direction, rank), size in self._by_rank.items():
             if rank in near:
-                self.stayed[way] += size
+                self.stayed[direction] += size
         self._by_rank.clear()
 
-    def _count_way(self, way: str, rank: int, size: int) -> None:
+    def _count_by_rank(self, direction: str, rank: int, size: int) -> None:
         if rank in self.shared.near:
-            self.stayed[way] += size
+            self.stayed[direction] += size
         else:
-            self._by_rank[way, rank] += size
+            self._by_rank[direction, rank] += size
 
     def crossed(self) -> list[int]:
-        """Returns what this rank has put on the link: bytes sent, received, and the program's."""
+        """Returns this rank's bytes on the link: sent, received, and the program's collectives."""
         ring = ring_bytes(self.reduced, self._N or self.shared.workers)
-        out, back = (ring * crosses for crosses in self.shared.ring)
+        ring_sent, ring_received = (ring * crosses for crosses in self.shared.ring)
         return [
-            self.sent.total() - self.stayed["sent"] + out,
-            self.received.total() - self.stayed["received"] + back,
+            self.sent.total() - self.stayed["sent"] + ring_sent,
+            self.received.total() - self.stayed["received"] + ring_received,
             self.program - self.stayed["program"],
         ]
 
     def count_link(self, crossed: Sequence[int]) -> None:
-        """Takes the sum of `crossed` over all ranks that share the link, this one included."""
+        """Records the sum of `crossed` over all ranks that share the link, including this one."""
         if self.shared.ranks > 1:
             self._others = [a - b for a, b in zip(crossed, self.crossed(), strict=True)]
 
@@ -176,16 +176,16 @@ class Stats:
 
     @property
     def link(self) -> int:
-        """Bytes on this machine's link: those sent or those received, whichever are more.
+        """The bytes on this machine's link: the larger of the bytes sent and the bytes received.
 
-        Start-up and the program's own collectives are included. An all-reduce counts as a ring's.
-        The other ranks of the machine count with what they had sent by the end of the last round.
+        Start-up and the program's own collectives are included. An all-reduce counts as a ring
+        all-reduce. The machine's other ranks are counted up to the end of the last round.
         """
         sent, received, program = self.on_link()
         return max(sent, received) + program
 
     def on_link(self) -> list[int]:
-        """Returns `crossed` of all ranks together that share this one's link."""
+        """Returns the sum of `crossed` over all ranks that share this rank's link."""
         if self.link_meter is not None:
             return [*self.link_meter.claim(), self.crossed()[-1]]
         return [a + b for a, b in zip(self.crossed(), self._others, strict=True)]
@@ -199,8 +199,8 @@ class Stats:
         """
         if self._N < 2:
             return 0
-        own = self._model + ring_bytes(self.gradients - self.spared, self._N)
-        return own if self.shared.site == 1 else round(own * self.shared.replica)
+        nbytes = self._model + ring_bytes(self.gradients - self.spared, self._N)
+        return nbytes if self.shared.site == 1 else round(nbytes * self.shared.replica)
 
     @property
     def fewer_than_ddp(self) -> float | None:
@@ -213,30 +213,30 @@ class Stats:
         return sum(self.framed[kind] for kind in UP)
 
     def asked(self, ask: GroupOp, rank: int) -> None:
-        """Counts what a request sends."""
+        """Counts the frames that a communication request sends."""
         if isinstance(ask, AllReduceOp):
             self.reduced += 4 * len(ask.vector)
             return
         if ask.shares:
             self._count_shares(ask.shares)
-        made = {id(post.frame): post.frame for post in ask.sends if not post.forwarded}
-        for frame in made.values():
+        new_frames = {id(send.frame): send.frame for send in ask.sends if not send.forwarded}
+        for frame in new_frames.values():
             self.framed[category_of(frame)] += len(frame)
             if self.witness is not None:
                 self.witness(frame, True)
-        for post in ask.sends:
-            if post.to != rank:
-                self.sent[category_of(post.frame)] += len(post.frame)
-                self._count_way("sent", post.to, len(post.frame))
+        for send in ask.sends:
+            if send.to != rank:
+                self.sent[category_of(send.frame)] += len(send.frame)
+                self._count_by_rank("sent", send.to, len(send.frame))
 
     def answered(self, ask: GroupOp, answer: CommResult, rank: int) -> None:
-        """Counts what the answer to a request brings."""
+        """Counts the frames that a communication request has received."""
         if isinstance(ask, CommStep) and isinstance(answer, list):
             kinds = [category_of(frame) for frame in answer]
-            for take, frame, kind in zip(ask.recvs, answer, kinds, strict=True):
-                if take.source != rank:
+            for recv, frame, kind in zip(ask.recvs, answer, kinds, strict=True):
+                if recv.source != rank:
                     self.received[kind] += len(frame)
-                    self._count_way("received", take.source, len(frame))
+                    self._count_by_rank("received", recv.source, len(frame))
                 if self.witness is not None:
                     self.witness(frame, False)
             self.lost += kinds.count(LOST)
@@ -244,21 +244,22 @@ class Stats:
 
     def _count_shares(self, shares: Sequence[float]) -> None:
         if len(shares) != len(self.shares):
-            self.held.clear()  # Ranks have new numbers.
+            self.held.clear()  # The ranks have been renumbered.
         self.shares = list(shares)
         self.held = Counter(
             {rank: self.held[rank] + 1 for rank, share in enumerate(shares) if share < HELD}
         )
 
     def held_back(self) -> HeldBack:
-        """Returns the workers whose updates counted less than half in the last round."""
+        """Returns the workers whose updates had a weight below 0.5 in the last round."""
         return tuple((rank, self.shares[rank], rounds) for rank, rounds in self.held.items())
 
     @property
     def fewer(self) -> float:
-        """The papers' uplink figure: `gradients` over this worker's own updates, each once.
+        """The papers' uplink figure: `gradients` divided by the bytes of this worker's updates.
 
-        It leaves out copies, replies and start-up; `fewer_than_ddp` counts them.
+        Each update counts once. Copies, replies and start-up are left out, unlike in
+        `fewer_than_ddp`.
         """
         parts = self.shared.replica if self.speaks else 1
         return parts * self.gradients / max(self.uplink + self.reduced, 1)
@@ -271,17 +272,17 @@ class Stats:
 
     def __repr__(self) -> str:
         text, program = self.traffic, self.on_link()[-1]
-        own = f" The program's own collectives added {format_size(program)}." * bool(program)
+        note = f" The program's own collectives added {format_size(program)}." * bool(program)
         if self.unknown:
-            return f"{text}.{own} What this saves against DDP is not known"
+            return f"{text}.{note} What this saves against DDP is not known"
         if (times := self.fewer_than_ddp) is not None:
             return (
-                f"{text}, start-up included.{own} {self.shared} carried "
+                f"{text}, start-up included.{note} {self.shared} carried "
                 f"{fewer_or_more(times)} ({format_size(self.ddp_link)} each way)"
             )
-        whose = "worker" if self.shared.site == 1 or self.speaks else "rank"
+        sender = "worker" if self.shared.site == 1 or self.speaks else "rank"
         return (
-            f"{text}. This {whose}'s own updates were {format_size(self.uplink + self.reduced)}: "
+            f"{text}. This {sender}'s own updates were {format_size(self.uplink + self.reduced)}: "
             f"the papers' uplink figure is {format_times(self.fewer)}x"
         )
 
@@ -298,15 +299,15 @@ class Stats:
         return *self.totals(), *self.mended()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns all counts as plain data, from which a resumed run counts on."""
+        """Returns all counts as plain data, from which a resumed run continues."""
         counts = {name: value for name, value in vars(self).items() if name not in NOT_SUMS}
         return {n: dict(v) if isinstance(v, Counter) else v for n, v in counts.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continues from counts that `state_dict` returned."""
-        for name, own in self.state_dict().items():
-            count = state.get(name, own)
-            setattr(self, name, Counter(count) if isinstance(own, dict) else count)
+        for name, current in self.state_dict().items():
+            count = state.get(name, current)
+            setattr(self, name, Counter(count) if isinstance(current, dict) else count)
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the totals as plain data."""
@@ -321,7 +322,7 @@ class Stats:
 
 
 def category_of(frame: Bytes) -> str:
-    """Returns a frame's kind by name; "LOST" if none came, "BUFFERS" or "REPAIR" by its part."""
+    """Returns a frame's key in the counts: its kind, or "LOST", "BUFFERS" or "REPAIR"."""
     if not frame:
         return LOST
     part = part_of(frame)
@@ -336,7 +337,7 @@ COUNTED = ("uplink", "sent", "received", "lost", "repair_bytes")
 
 @dataclass(frozen=True)
 class RoundReport:
-    """What one round did, as seen by its worker: all ranks together that hold its replica.
+    """A summary of one round for one worker, summed over all ranks that hold its replica.
 
     Args:
         round: the round's number, from 0.
@@ -344,19 +345,21 @@ class RoundReport:
         uplink: framed bytes of this worker's message.
         sent: bytes sent to other ranks.
         received: bytes received from other ranks.
-        residual_cleared: whether the residual was cleared before it, since the learning rate fell.
-        lost: frames that this worker waited for and that never came.
-        repaired: whether a dense round among this worker and its neighbours replaced what it had
+        residual_cleared: whether the residual was cleared before the round, because the learning
+            rate fell.
+        lost: the number of expected frames that never arrived.
+        repaired: whether a dense round with the neighbours replaced messages that this worker had
             missed before.
-        repair_bytes: bytes of such rounds, its own and its neighbours', sent and received.
+        repair_bytes: bytes sent and received for repairs of this worker and of its neighbours.
         skipped: whether a value was not finite, so that no update was applied. This worker's
             pseudo-gradient of the round is lost.
         dropped: ranks whose updates were left out because they were not finite. Their
             pseudo-gradients of the round are lost.
-        took: seconds from its start to its end, coding included; 0 if one process runs all ranks.
-        waited: seconds that local steps waited for it.
-        held: workers whose updates counted less than half, since they were much longer than the
-            others': (rank, share, rounds in a row) for each. Needs an exchange with a bound.
+        took: the round's duration in seconds, including compression; 0 if one process runs all
+            ranks.
+        waited: the seconds that local steps waited for the round.
+        held: (rank, weight, consecutive rounds) for each worker whose update had a weight below 0.5
+            because its norm was much larger than the others. Needs an exchange with a bound.
     """
 
     round: int
@@ -375,20 +378,20 @@ class RoundReport:
     held: HeldBack = ()
 
     def counts(self) -> dict[str, Any]:
-        """Returns what one rank of a site sends to the others, to be added up."""
+        """Returns the figures that each rank of a sharded replica contributes to `of_all`."""
         return {name: getattr(self, name) for name in (*COUNTED, "repaired", "held")}
 
     def of_all(self, counts: Sequence[dict[str, Any]]) -> RoundReport:
         """Returns the worker's report, given the `counts` of each of its ranks."""
-        together: dict[str, Any] = {n: sum(each[n] for each in counts) for n in COUNTED}
-        repaired = any(each["repaired"] for each in counts)
-        # Each rank knows the norms of its own part. The part that was cut most is reported.
-        parts = sorted((p for each in counts for p in each["held"]), key=lambda p: -p[1])
+        totals: dict[str, Any] = {n: sum(rank_counts[n] for rank_counts in counts) for n in COUNTED}
+        repaired = any(rank_counts["repaired"] for rank_counts in counts)
+        # Each rank knows only the norms of its own shard. Report the shard with the lowest weight.
+        parts = sorted((p for rank_counts in counts for p in rank_counts["held"]), key=lambda p: -p[1])
         held = {part[0]: (part[0], part[1], part[2]) for part in parts}
-        return replace(self, **together, repaired=repaired, held=tuple(held.values()))
+        return replace(self, **totals, repaired=repaired, held=tuple(held.values()))
 
     def log(self, rank: int) -> None:
-        """Logs what a user should know of the round."""
+        """Logs warnings about the round's lost frames, outlier workers and repairs."""
         where = f"rank {rank}, round {self.round}"
         if self.lost:
             log_warning(
@@ -396,13 +399,14 @@ class RoundReport:
                 "%s: %d frames never came; it will ask its neighbours for full replicas",
                 where, self.lost,
             )  # fmt: skip
-        for held, share, rounds in self.held:
-            # All ranks know it. Rank 0 and the worker itself log it, at first and once it lasts.
-            if rank in (0, held) and rounds in (1, LONG_HELD):
+        for outlier, share, rounds in self.held:
+            # All ranks know of an outlier. Only rank 0 and the outlier itself log it: in the first
+            # round, and again if it persists.
+            if rank in (0, outlier) and rounds in (1, LONG_HELD):
                 log_warning(
                     "outlier-worker",
                     "%s: the update of rank %d counts %.2g, since it is much longer than the "
-                    "others'%s", where, held, share, LOOK if rounds == LONG_HELD else "",
+                    "others'%s", where, outlier, share, LOOK if rounds == LONG_HELD else "",
                 )  # fmt: skip
         if self.repaired:
             log_warning(

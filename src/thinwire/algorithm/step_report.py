@@ -7,17 +7,18 @@ from typing import NamedTuple
 
 
 class StepReport(NamedTuple):
-    """What a machine tells the planner.
+    """A machine's step times, from which the planner divides the work among the machines.
 
     Args:
-        plan: the number of the plan that has dealt its latest step.
-        seconds: of a quick step under that plan; 0 if that is not known yet.
-        fraction: of a whole step that it has computed in this time.
-        whole: the seconds that its script would need for a step alone; 0 if unknown.
+        plan: the number of the plan that assigned the machine's latest step.
+        seconds: the duration of an undisturbed step under that plan; 0 if not known yet.
+        fraction: the fraction of a whole step that the machine has computed in that time.
+        whole: the seconds that the machine would need for a whole step alone; 0 if unknown.
         is_measured: False if `whole` only assumes that time is proportional to samples.
-        speed: its `--speed`; 0 without one.
-        unread: the epoch and the position from which another plan could hold; empty if none can.
-        span: the steps that it has taken with others, and their `Span`; empty if it is unknown.
+        speed: the machine's `--speed`; 0 without one.
+        unread: the epoch and the position from which another plan could apply; empty if none can.
+        span: the number of steps taken together with other machines, followed by their `Span`;
+            empty if unknown.
     """
 
     plan: int = 0

@@ -1,11 +1,11 @@
-"""How long a round waits for its link, told apart into latency and bandwidth.
+"""Splits a round's wait for its link into latency and bandwidth.
 
     seconds = latency + per_byte * the bytes of an update
 
-Only the second part shrinks with a sparser update. A probe measures both before the first round.
-Later, rounds with updates of different sizes show the latency: it is where the line through their
-waits meets size 0. Once updates have their final size, the latency stays as it was found, and any
-change of the wait counts as bandwidth.
+Only the second term shrinks with a sparser update. A probe, which is a few test transfers, measures
+both before the first round. Later, rounds with updates of different sizes reveal the latency: it is
+the intercept of the line through their waits. Once updates have their final size, the latency stays
+fixed, and any change of the wait counts as bandwidth.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from statistics import median
 from typing import NamedTuple
 
 SMALL_UPDATE = 1 << 12
-"""Bytes. A smaller update is a few packets, so all of its wait is latency."""
+"""An update below this many bytes is only a few packets, so all of its wait is latency."""
 MIN_SIZE_RATIO = 1.5
 """Two rounds show the latency only if their updates differ by this factor."""
 KEPT_ROUNDS = 16
@@ -25,18 +25,18 @@ FITTED_ROUNDS = 8
 
 MIN_PROBE = 1 << 12
 MAX_PROBE = 1 << 24
-"""The range of bytes of one transfer of a probe."""
+"""The minimum and maximum size in bytes of a probe's transfer."""
 PROBE_SHARE = 0.01
-"""The bytes of the largest such transfer for each parameter. A probe moves under 1 % of a model."""
+"""The bytes per parameter of a probe's largest transfer. A probe sends under 1 % of a model."""
 PROBE_GROWTH = 4
 PROBE_SECONDS = 0.5
-"""A probe ends after a transfer that has taken so much longer than the one before it."""
+"""A probe ends once a transfer takes this many seconds longer than the previous transfer."""
 SLOW_START_TRIPS = 8
-"""After so many round trips, TCP carries some megabytes in each."""
+"""After this many round trips, TCP's window has grown to several megabytes."""
 MAX_SLOW_START = 2.0
-"""The most seconds that a probe spends on these, since other machines wait for it."""
+"""The maximum number of seconds that a probe allows for slow start, since other machines wait."""
 RESOLUTION = 0.05
-"""Seconds. Transfers that differ by less show the noise of a busy host, and not a link."""
+"""A difference of fewer seconds between two transfers is the noise of a busy host, not the link."""
 
 
 class Wait(NamedTuple):
@@ -46,16 +46,16 @@ class Wait(NamedTuple):
     per_byte: float = 0.0
 
     def of(self, nbytes: float) -> float:
-        """Returns the wait for so many bytes."""
+        """Returns the wait for a transfer of `nbytes` bytes."""
         return self.latency + self.per_byte * nbytes
 
     def in_steps(self, step_seconds: float) -> Wait:
-        """Returns a wait that was given in seconds as a number of local steps."""
+        """Converts this wait from seconds to local steps."""
         return Wait(self.latency / step_seconds, self.per_byte / step_seconds)
 
 
 class Timing(NamedTuple):
-    """The seconds that so many bytes have taken."""
+    """The size and the duration of one transfer or round."""
 
     nbytes: int
     seconds: float
@@ -77,9 +77,9 @@ def probe_sizes(parameters: int) -> list[int]:
 
 
 def probed_per_byte(timings: Sequence[Timing]) -> float:
-    """Returns the seconds for each byte by a probe's last two transfers; 0 if they took no time.
+    """Returns the seconds per byte from a probe's last two transfers; 0 if too fast to measure.
 
-    Their difference holds neither the latency nor the burst that a shaped link lets through.
+    Their difference excludes both the latency and the burst that a rate-limited link lets through.
 
     Example:
         >>> probed_per_byte([Timing(250_000, 0.3), Timing(1_000_000, 1.05)])
@@ -91,9 +91,9 @@ def probed_per_byte(timings: Sequence[Timing]) -> float:
 
 
 def probe_is_done(timings: Sequence[Timing], trip: float, seconds: float = PROBE_SECONDS) -> bool:
-    """Returns whether the last transfer has taken so many seconds longer than the one before it.
+    """Returns whether the last transfer took `seconds` longer than the previous transfer.
 
-    Its own time would not do: a lost packet delays a small transfer by as much.
+    The last transfer's duration alone is unreliable: a lost packet delays a small transfer as much.
     """
     if len(timings) < 2:
         return False
@@ -105,12 +105,12 @@ def probe_is_done(timings: Sequence[Timing], trip: float, seconds: float = PROBE
 
 @dataclass(frozen=True)
 class WaitEstimate:
-    """What a worker knows of its rounds' waits, in seconds.
+    """A worker's estimate of how long its rounds wait for the link, in seconds.
 
     Args:
-        probed: what a probe has predicted; None if there was none.
-        latency: of a round; None while nothing has told it from bandwidth.
-        rounds: the last ones, oldest first.
+        probed: the wait that a probe has predicted; None if there was no probe.
+        latency: a round's latency; None until it can be distinguished from bandwidth.
+        rounds: the timings of the most recent rounds, oldest first.
 
     Example:
         >>> estimate = WaitEstimate()
@@ -126,14 +126,14 @@ class WaitEstimate:
 
     @property
     def knows_latency(self) -> bool:
-        """Whether anything has told latency from bandwidth yet."""
+        """Whether a probe or earlier rounds have separated latency from bandwidth."""
         return self.probed is not None or self.latency is not None
 
     def after(self, round: Timing) -> WaitEstimate:
         """Returns the estimate after a further round."""
         rounds = (*self.rounds, round)[-KEPT_ROUNDS:]
         # A process's first round also connects, and may wait for workers that start later.
-        fitted = _latency_of(rounds[1:][-FITTED_ROUNDS:])
+        fitted = _fit_latency(rounds[1:][-FITTED_ROUNDS:])
         return replace(self, rounds=rounds, latency=self.latency if fitted is None else fitted)
 
     def waits(self, count: int) -> list[Wait]:
@@ -148,14 +148,14 @@ class WaitEstimate:
             return Wait(round.seconds)
         latency = self.latency or 0.0
         if self.probed is not None:
-            # One slow round among few can pass for latency. The probe has seen what bytes take.
+            # One slow round among few can look like latency, but the probe has measured bandwidth.
             unexplained = round.seconds - self.probed.per_byte * round.nbytes
             latency = min(max(latency, self.probed.latency), max(0.0, unexplained))
         latency = min(latency, round.seconds)
         return Wait(latency, (round.seconds - latency) / round.nbytes)
 
 
-def _latency_of(rounds: Sequence[Timing]) -> float | None:
+def _fit_latency(rounds: Sequence[Timing]) -> float | None:
     """Returns the median intercept of the lines through two rounds; None if sizes hardly differ."""
     intercepts = []
     for small, large in combinations(sorted(rounds), 2):
