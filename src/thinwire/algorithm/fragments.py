@@ -137,7 +137,9 @@ class Fragment:
                 selected[name.removesuffix(suffix)] = value
         return selected
 
-    def _merge_state(self, state: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def _merge_state(
+        self, state: Mapping[str, Tensor], after: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
         suffix = f"{OF}{self.number}"
         merged = {name: value for name, value in state.items() if not name.endswith(suffix)}
         for name, value in after.items():

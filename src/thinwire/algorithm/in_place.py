@@ -43,7 +43,11 @@ def apply(
     # Kernels cannot read an orthogonalized update, so they then write only anchor and parameters.
     separate_residual = params is not None and params.evened is not None and ctx.device == host.CPU
     written = Pending(Difference(anchor, params.tensors)) if params and separate_residual else u
-    fused = _fused_kernel(outer, outer_state, ctx.device) if share == 1 and params and written.is_plain else None
+    fused = (
+        _fused_kernel(outer, outer_state, ctx.device)
+        if share == 1 and params and written.is_plain
+        else None
+    )
     means = _WholeTensors(ctx) if outer.shapes else None
     for tile in outcome.tiles(summed=separate_residual or fused is None):
         if fused is not None and tile.result.is_plain:
@@ -58,7 +62,9 @@ def apply(
             elements = slice(low, low + len(mean))
             if share != 1:
                 mean.mul_(host.float_(share))
-            outer.step_in_place(anchor[elements], mean, {name: v[elements] for name, v in outer_state.items()})
+            outer.step_in_place(
+                anchor[elements], mean, {name: v[elements] for name, v in outer_state.items()}
+            )
             if params is not None:
                 params.write_anchor(elements.start, elements.stop)
         # Frees this tile's mean before the next one takes memory.
@@ -108,7 +114,9 @@ class _WholeTensors:
                 if high < starts[t + 1]:
                     return
                 direction, self._partial_tensor = self._partial_tensor, host.empty(0)
-            tensor_spans = Spans(spans.names[t : t + 1], spans.shapes[t : t + 1], spans.shares[t : t + 1])
+            tensor_spans = Spans(
+                spans.names[t : t + 1], spans.shapes[t : t + 1], spans.shares[t : t + 1]
+            )
             outer.shape_direction(direction, tensor_spans)
             yield starts[t], direction
 

@@ -189,7 +189,9 @@ def recorded(
         exchange = ExcludingRanks(with_feedback, left_out) if left_out else with_feedback
         empty = torch.full_like(moved, NOTHING)
         start_state = replace(state, exchange_state=with_residual(before, empty))
-    exchanged, shares = yield from _with_shares(exchange_updates(start_state, delta, exchange, outer, ctx))
+    exchanged, shares = yield from _with_shares(
+        exchange_updates(start_state, delta, exchange, outer, ctx)
+    )
     direction, after = exchanged.result
     if isinstance(exchanged.outer, Adopt):
         direction = state.anchor - direction
@@ -198,14 +200,20 @@ def recorded(
     forgotten = torch.zeros_like(moved)
     if isinstance(feedback, NoFeedback):
         coding_error = after["residual"].double()
-        forgotten = coding_error + _dropped_by_bound(moved, coding_error, shares, ctx.rank) if shares else coding_error
+        forgotten = (
+            coding_error + _dropped_by_bound(moved, coding_error, shares, ctx.rank)
+            if shares
+            else coding_error
+        )
         after = {name: value for name, value in after.items() if name != "residual"}
         exchanged = replace(exchanged, state=state, result=(direction, after))
     elif isinstance(feedback, Feedback) and ctx.rank not in left_out:
         m = before["residual"].double()
         forgotten = (1 - feedback.decay) * m
         if shares:
-            forgotten += _dropped_by_bound(moved + m - forgotten, after["residual"], shares, ctx.rank)
+            forgotten += _dropped_by_bound(
+                moved + m - forgotten, after["residual"], shares, ctx.rank
+            )
     elif isinstance(inner, Gossip):
         # p and s sum to zero over workers, so the part that p lacks is the compression error.
         u = sum((before[name].double() for name in ("owed", "s") if name in before), moved)

@@ -154,7 +154,9 @@ class Exchanged:
         old_residual = self.state.exchange_state.get("residual")
         if old_residual is None or old_residual.dtype == new_state["residual"].dtype:
             return new_state
-        return with_residual(new_state, rounded(new_state["residual"], self.ctx.key.of_part(RESIDUAL_PART)))
+        return with_residual(
+            new_state, rounded(new_state["residual"], self.ctx.key.of_part(RESIDUAL_PART))
+        )
 
 
 def one_round(

@@ -293,7 +293,9 @@ def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
     # A sparse stage rests on estimates of bandwidth, which the first rounds improve quickly.
     is_recent = _is_recent(current, first, 0 if current.sparsity else MIN_STAY)
     is_good = is_recent or (_is_short(current, best) and not is_too_sparse)
-    stays = is_good and _is_fast(current, budget.cost(first, current.sparsity), tolerated, run.overlaps)
+    stays = is_good and _is_fast(
+        current, budget.cost(first, current.sparsity), tolerated, run.overlaps
+    )
     return current if stays and not is_too_short else best
 
 
@@ -343,7 +345,11 @@ def _best(
             stage = limit._replace(late=late)
             slowdowns[stage] = slowdown(stage, cost)
     fastest = min(slowdowns.values())
-    fast = (stage for stage, stage_slowdown in slowdowns.items() if stage_slowdown <= tolerance * fastest)
+    fast = (
+        stage
+        for stage, stage_slowdown in slowdowns.items()
+        if stage_slowdown <= tolerance * fastest
+    )
     # An overlapped round also takes memory, so a blocking one wins a tie.
     return min(fast, key=lambda stage: (delay(stage), stage.late)), tolerance**2 * fastest
 

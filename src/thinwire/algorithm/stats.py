@@ -386,7 +386,9 @@ class RoundReport:
         totals: dict[str, Any] = {n: sum(rank_counts[n] for rank_counts in counts) for n in COUNTED}
         repaired = any(rank_counts["repaired"] for rank_counts in counts)
         # Each rank knows only the norms of its own shard. Report the shard with the lowest weight.
-        parts = sorted((p for rank_counts in counts for p in rank_counts["held"]), key=lambda p: -p[1])
+        parts = sorted(
+            (p for rank_counts in counts for p in rank_counts["held"]), key=lambda p: -p[1]
+        )
         held = {part[0]: (part[0], part[1], part[2]) for part in parts}
         return replace(self, **totals, repaired=repaired, held=tuple(held.values()))
 

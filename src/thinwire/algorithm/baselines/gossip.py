@@ -323,7 +323,9 @@ class EdgeGossip(Stepping):
         gamma = step.get("gamma", host.float_(0.0))
         return delta - gamma * result.pull, {**state, **result.replicas, **step}
 
-    def _exchange_on_edges(self, x: Tensor, state: ExchangeState, ctx: RoundContext) -> CommCoroutine[EdgeRound]:
+    def _exchange_on_edges(
+        self, x: Tensor, state: ExchangeState, ctx: RoundContext
+    ) -> CommCoroutine[EdgeRound]:
         C, max_bytes = ctx.compressor, max_message_bytes(ctx)
         row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
         neighbours = [j for j in row if j != ctx.rank]
@@ -334,14 +336,18 @@ class EdgeGossip(Stepping):
         if broken >= 0:
             error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)
             frame = ctx.seal(Kind.REFUSAL, encode_abort(error))
-            yield from sendrecv(tuple(Send(receiver, frame, max_bytes) for receiver in neighbours), recvs)
+            yield from sendrecv(
+                tuple(Send(receiver, frame, max_bytes) for receiver in neighbours), recvs
+            )
             raise error
         sends = {}
         for j in neighbours:
             my_replica = state.get(f"mine/{j}", state["start"])
             payload = C.compress(my_replica - x, ctx.key.of_part(j), ctx.spans)
             sent = C.decompress(payload)
-            result = result if len(result.first[0]) else replace(result, first=(my_replica - x, sent))
+            result = (
+                result if len(result.first[0]) else replace(result, first=(my_replica - x, sent))
+            )
             result.replicas[f"mine/{j}"] = my_replica - sent
             sends[j] = Send(j, ctx.seal(Kind.UPDATE, *in_pieces(payload, C, ctx.rate)), max_bytes)
         ordered_sends = tuple(sends[j] for j in rightwards(neighbours, ctx.rank, ctx.N))

@@ -149,7 +149,9 @@ class Compressor(Value, ABC):
         layout = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
         sizes = {
             (length, kept)
-            for length, kept in zip(layout.groups.diff().tolist(), layout.counts.tolist(), strict=True)
+            for length, kept in zip(
+                layout.groups.diff().tolist(), layout.counts.tolist(), strict=True
+            )
             if length
         }
         gammas = [
@@ -183,7 +185,11 @@ class Compressor(Value, ABC):
                 k * max(0, length - 1).bit_length()
                 for k, length in zip(layout.domain_counts.tolist(), lengths, strict=True)
             )
-        return index + layout.n_codes * self.quantizer.width + 32 * self.quantizer.scales * layout.n_blocks
+        return (
+            index
+            + layout.n_codes * self.quantizer.width
+            + 32 * self.quantizer.scales * layout.n_blocks
+        )
 
     def compress(self, u: Tensor, key: Key, spans: Spans | None = None) -> Payload:
         """Compresses u, and returns the payload to send.
@@ -210,7 +216,9 @@ class Compressor(Value, ABC):
         """
         C = self.in_round(key.round)
         layout = C.layout(Spans.of(len(u)) if spans is None else spans)
-        if len(u) != layout.d or (isinstance(u, Tensor) and (u.shape, u.dtype) != ((layout.d,), _FLOAT32)):
+        if len(u) != layout.d or (
+            isinstance(u, Tensor) and (u.shape, u.dtype) != ((layout.d,), _FLOAT32)
+        ):
             found = f"{u.dtype} {tuple(u.shape)}" if isinstance(u, Tensor) else f"of {len(u)}"
             raise ConfigError(f"u is {found}; expected float32 ({layout.d},)")
         index, v = self.sparsifier.take(u, layout, key)

@@ -163,7 +163,9 @@ class ByTensor(Compressor):
         return _joined(self, spans)
 
     def contraction(self, spans: Spans | int) -> float:
-        return min((run.compressor.contraction(run.spans) for run in self._runs_over(spans)), default=1.0)
+        return min(
+            (run.compressor.contraction(run.spans) for run in self._runs_over(spans)), default=1.0
+        )
 
     def nbytes(self, spans: Spans | int) -> int:
         return sum(run.compressor.nbytes(run.spans) for run in self._runs_over(spans))

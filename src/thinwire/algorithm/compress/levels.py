@@ -182,7 +182,9 @@ def encode_levels(
     scales = torch.stack([lo, step], 1)
     if scale == "fit":
         mapping = steps_of(scales, blocks)
-        scales *= table.fit(v, packed, width, mapping.blocks, mapping.lows, mapping.steps).unsqueeze(1)
+        scales *= table.fit(
+            v, packed, width, mapping.blocks, mapping.lows, mapping.steps
+        ).unsqueeze(1)
     elif scale == "beta":
         scales *= (1 / (1 + beta)).unsqueeze(1)
     return Codes(packed, len(v), width, scales)

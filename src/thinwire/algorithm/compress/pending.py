@@ -63,7 +63,9 @@ class Pending:
         if high - low == len(self) and not self.is_halved:
             return self
         delta_piece = delta.piece(low, high) if isinstance(delta, Difference) else delta[low:high]
-        return Pending(delta_piece, None if residual is None else residual[low:high].float(), self.decay)
+        return Pending(
+            delta_piece, None if residual is None else residual[low:high].float(), self.decay
+        )
 
     def for_kernels(self) -> PendingUpdate | None:
         """Returns u in the form that kernels read in place, or None if they cannot read it."""

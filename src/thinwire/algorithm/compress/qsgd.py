@@ -109,7 +109,9 @@ class QSGD(Quantizer):
         units = norms / self.s
         if self.scale == "fit":
             unit_steps = Steps.around_zero(at.blocks, torch.ones_like(norms), self.s)
-            units = table.fit(v, packed, self.width, unit_steps.blocks, unit_steps.lows, unit_steps.steps)
+            units = table.fit(
+                v, packed, self.width, unit_steps.blocks, unit_steps.lows, unit_steps.steps
+            )
         elif self.scale == "beta":
             units = norms / (self.s * (1 + at.per_block(self.beta)))
         return Codes(packed, at.kept, self.width, units.unsqueeze(1))

@@ -171,7 +171,9 @@ def select(u: Pending, part: Slice, key: Key) -> tuple[Tensor | None, Tensor]:
     values[:padding] = 0
     if layout.kept == layout.d:
         return None, values
-    mask = kernels.active(values.device).keep_largest(values[padding:], layout.groups, layout.counts)
+    mask = kernels.active(values.device).keep_largest(
+        values[padding:], layout.groups, layout.counts
+    )
     return mask, values[: padding + layout.kept]
 
 
@@ -199,7 +201,9 @@ class Collected:
             return
         width, table = values.width, kernels.active(values.packed.device)
         if self._buffer is None:
-            self._buffer = host.empty(packed_bytes(self._n, width), torch.uint8, values.packed.device)
+            self._buffer = host.empty(
+                packed_bytes(self._n, width), torch.uint8, values.packed.device
+            )
         self._width = width
         self._scales.append(values.scales[1:] if padding else values.scales)
         # Codes are packed in blocks. The first block also holds the previous slice's last codes.

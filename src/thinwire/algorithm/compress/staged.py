@@ -78,7 +78,9 @@ def _limited(configured: Compressor, current: Compressor, sparsity: int) -> Comp
     if sparsity == FLUSH_SMALL:
         top_k = FlushingTopK(density=sparsifier.density, small_dense=sparsifier.small_dense)
     elif sparsifier.density > density:
-        top_k = LimitedTopK(density=density, small_dense=sparsifier.small_dense, unlimited=sparsifier.density)
+        top_k = LimitedTopK(
+            density=density, small_dense=sparsifier.small_dense, unlimited=sparsifier.density
+        )
     else:
         return current
     return top_k >> current.quantizer if isinstance(current, Chain) else top_k

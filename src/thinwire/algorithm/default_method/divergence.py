@@ -86,7 +86,9 @@ class Trend:
         doubled, grows = self._doublings(level, round)
         typical_size = max(SMALL, float(np.sqrt(np.average(size**2, weights=sample.sizes + 1))))
         limit = WILD * max(1.0, EVERY * steps / STEPS) ** 0.5
-        has_swung = has_many_elements & (move > limit * np.maximum(size, self.first).clip(min=typical_size))
+        has_swung = has_many_elements & (
+            move > limit * np.maximum(size, self.first).clip(min=typical_size)
+        )
         # Weights that shrink back after a blow-up also make large moves, so they are excluded.
         swings = (self.swings + 1) * (has_swung & (2 * size > sample.rms(self.values)))
         if len(size) > 2:

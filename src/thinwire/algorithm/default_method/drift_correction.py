@@ -99,7 +99,9 @@ class ByUpdates(NamedTuple):
         # workers, each update is also a large part of the mean, and so differs less from it.
         worker_ratio = 4 / self.N
         ratios *= max(worker_ratio, worker_ratio**0.5)
-        return [self._rate_scale * rate * ratio for rate, ratio in zip(self.rates, ratios, strict=True)]
+        return [
+            self._rate_scale * rate * ratio for rate, ratio in zip(self.rates, ratios, strict=True)
+        ]
 
     @property
     def _rate_scale(self) -> float:

@@ -54,7 +54,11 @@ def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
     """Splits (..., r, c) into views of at most `tile` by 4 `tile` elements, short side first."""
     wide = matrices if matrices.shape[-2] <= matrices.shape[-1] else matrices.mT
     row_tiles, column_tiles = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))
-    return [view for rows in wide.tensor_split(row_tiles, -2) for view in rows.tensor_split(column_tiles, -1)]
+    return [
+        view
+        for rows in wide.tensor_split(row_tiles, -2)
+        for view in rows.tensor_split(column_tiles, -1)
+    ]
 
 
 def is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:

@@ -145,7 +145,9 @@ class _Stacks(NamedTuple):
 def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
     """Subtracts a share of a pending update from a tensor, in place."""
     max_elements = _batch_elements(pending.device)
-    views = (piecewise.pieces(flat.once_each(t, like=tensor), max_elements) for t in (tensor, pending))
+    views = (
+        piecewise.pieces(flat.once_each(t, like=tensor), max_elements) for t in (tensor, pending)
+    )
     for piece, pending_piece in zip(*views, strict=True):
         # Two separate operations round identically on all devices. An element that no step changes
         # must end exactly at `Trained.start`.
@@ -211,7 +213,9 @@ def _shape_in_parts(t: Trained, out: Tensor, leads: bool, team: Team) -> None:
     if t.coefficients.orthogonal:
         _shape_matrices(dict(t.matrices(whole)), device, leads, team)
     else:
-        for piece, piece_out in zip(t.pieces(), piecewise.pieces(whole, _batch_elements(device)), strict=True):
+        for piece, piece_out in zip(
+            t.pieces(), piecewise.pieces(whole, _batch_elements(device)), strict=True
+        ):
             _shape_piece(piece, piece_out, leads)
     if t.rows is not None:
         out.copy_(t.rows(whole))
@@ -257,7 +261,9 @@ def _shape_matrices(
     for first in range(0, len(batches), size):
         # Each rank orthogonalizes one batch before any of them waits for another's.
         turn = batches[first : first + size]
-        local_stacks = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
+        local_stacks = [
+            _stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]
+        ]
         for owner, batch in enumerate(turn):
             stacks = local_stacks.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
@@ -288,7 +294,9 @@ def _write_batch(
 
 
 def _write_ends(batch: list[Trained], values: Tensor) -> None:
-    pairs = [(t.end, new_end) for t, new_end in zip(batch, values.unbind(), strict=True) if not t.written]
+    pairs = [
+        (t.end, new_end) for t, new_end in zip(batch, values.unbind(), strict=True) if not t.written
+    ]
     ends = [flat.once_each(end) for end, _ in pairs]
     flat.copy_all(ends, [flat.once_each(new_end, like=end) for end, new_end in pairs])
 
@@ -316,7 +324,9 @@ def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = 
     del end
     compute_device = first.end.device if first.end.device.type == "cuda" else device
     if orthogonalizes:
-        orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], compute_device)
+        orthogonalize(
+            learned, start, moved, [t.coefficients.orthogonal for t in batch], compute_device
+        )
     return _Stacks(start, learned, moved)
 
 

@@ -137,7 +137,9 @@ class Asynchronous(Exchange):
             replies = updated.replies(contexts, self.root)
         except (NonFiniteError, FrameError) as error:
             reason = encode_abort(error)
-            replies = {r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in contexts.items()}
+            replies = {
+                r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in contexts.items()
+            }
             yield from sendrecv(posts(replies, ctx))
             if ctx.rank in contexts:
                 return state  # The worker on this rank raises the error from its reply.
@@ -198,7 +200,16 @@ class Desk:
             zero = host.ints([0])
             # Copy, since this rank's own rounds overwrite its anchor.
             x = anchor.clone()
-            return Desk(x, zero, zeros, zero, host.ints(first_ticks), zero_per_rank, zero_per_rank, outer.init(x))
+            return Desk(
+                x,
+                zero,
+                zeros,
+                zero,
+                host.ints(first_ticks),
+                zero_per_rank,
+                zero_per_rank,
+                outer.init(x),
+            )
         outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
         x, version, touched, clock, due, rounds, versions = (
             state[f"master/{name}"] for name in KEPT
@@ -208,7 +219,15 @@ class Desk:
     def memory(self) -> ExchangeState:
         """Returns the master's state as named tensors, in the form that `of` reads."""
         outer = {f"{OUTER}{k}": v for k, v in self.outer.items()}
-        fields = self.x, self.version, self.touched, self.clock, self.due, self.rounds, self.versions
+        fields = (
+            self.x,
+            self.version,
+            self.touched,
+            self.clock,
+            self.due,
+            self.rounds,
+            self.versions,
+        )
         return {f"master/{name}": t for name, t in zip(KEPT, fields, strict=True)} | outer
 
     def tick(self, called: bool) -> Desk:
@@ -229,7 +248,11 @@ class Desk:
         return replace(ctx, rank=rank, round=round, key=replace(ctx.key, rank=rank, round=round))
 
     def apply(
-        self, frames: dict[int, Bytes], contexts: dict[int, RoundContext], outer: Outer, ctx: RoundContext
+        self,
+        frames: dict[int, Bytes],
+        contexts: dict[int, RoundContext],
+        outer: Outer,
+        ctx: RoundContext,
     ) -> Desk:
         """Returns the master's state after x = outer(x, (sum of sent) / N).
 

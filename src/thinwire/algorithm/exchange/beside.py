@@ -40,7 +40,10 @@ def note_beside(
     sends = tuple(Send(peer, frame, NOTE) for peer in peers)
     recvs = tuple(Recv(peer, NOTE) for peer in peers)
     result, frames = yield from frames_beside(exchange, sends, recvs)
-    notes = [_read_note(peer_frame, rank, len(local_note), ctx) for rank, peer_frame in zip(peers, frames, strict=True)]
+    notes = [
+        _read_note(peer_frame, rank, len(local_note), ctx)
+        for rank, peer_frame in zip(peers, frames, strict=True)
+    ]
     return result, largest_of([local_note, *notes])
 
 

@@ -160,7 +160,9 @@ def stream(
         return seal_pooled(Kind.VECTOR, address, b"") if frame is None else frame
 
     source = chain[position - 1] if position else None
-    yield from _relay(pieces, source, list(chain[position + 1 : position + 2]), process_piece, bool(position))
+    yield from _relay(
+        pieces, source, list(chain[position + 1 : position + 2]), process_piece, bool(position)
+    )
     return next(iter(errors), None)
 
 
@@ -202,7 +204,9 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
     yield from _relay(pieces, rank - 1 if rank else None, [rank + 1] if rank < last else [], add)
     # Asynchronous workers are in different rounds, so this message has a fixed number.
     address = replace(ctx.address(rank, WATCH_PART), round=0)
-    first_problem = yield from decide(problem, lambda infos: next(filter(None, infos), {}), address, ctx.N)
+    first_problem = yield from decide(
+        problem, lambda infos: next(filter(None, infos), {}), address, ctx.N
+    )
     if "problem" in first_problem:
         raise FrameError(f"the mean of the models failed on all ranks: {first_problem['problem']}")
     if "tensor" in first_problem:
@@ -214,7 +218,9 @@ def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, lis
     """Returns this rank's source (None for the root), and its targets, at most `fan` of them."""
     position = (rank - root) % N
     children = range(fan * position + 1, min(fan * (position + 1) + 1, N))
-    return ((position - 1) // fan + root) % N if position else None, [(p + root) % N for p in children]
+    return ((position - 1) // fan + root) % N if position else None, [
+        (p + root) % N for p in children
+    ]
 
 
 def _pieces(vector: Tensor) -> list[Tensor]:

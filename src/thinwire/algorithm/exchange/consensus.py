@@ -124,7 +124,9 @@ def note_release(name: str, release: str) -> None:
         )  # fmt: skip
 
 
-def agree(local_hello: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
+def agree(
+    local_hello: dict[str, Any], rank: int, N: int
+) -> CommCoroutine[tuple[int, bool, list[int]]]:
     """Compares all hellos at rank 0.
 
     Returns the run's fingerprint, whether all ranks start from the same parameters, and the indices
@@ -153,7 +155,11 @@ def agree(local_hello: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple
 
 
 def decide(
-    local_info: Info, judge: Callable[[list[Info]], Info], address: Address, N: int, max_bytes: int = SHORT
+    local_info: Info,
+    judge: Callable[[list[Info]], Info],
+    address: Address,
+    N: int,
+    max_bytes: int = SHORT,
 ) -> CommCoroutine[Info]:
     """Gathers every rank's `local_info` on rank 0, and returns rank 0's decision on every rank.
 
@@ -267,9 +273,14 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
         )
     # Runs that were stored by earlier releases have no record of quantized weights.
     root_sums, other_sums = root.get("quantized"), other.get("quantized")
-    if not (isinstance(root_sums, dict) and isinstance(other_sums, dict)) or root_sums == other_sums:
+    if (
+        not (isinstance(root_sums, dict) and isinstance(other_sums, dict))
+        or root_sums == other_sums
+    ):
         return None
-    name = next(name for name in (*root_sums, *other_sums) if root_sums.get(name) != other_sums.get(name))
+    name = next(
+        name for name in (*root_sums, *other_sums) if root_sums.get(name) != other_sums.get(name)
+    )
     return f"{head}the frozen, quantized tensor {name!r}; load the same base on all workers"
 
 
@@ -309,7 +320,10 @@ def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False)
         unknown = strict and not (name in my_settings and name in their_settings)
         if unknown or my_settings.get(name) != their_settings.get(name):
             absent = "unknown" if strict else "None"
-            sides = (show(side[name]) if name in side else absent for side in (my_settings, their_settings))
+            sides = (
+                show(side[name]) if name in side else absent
+                for side in (my_settings, their_settings)
+            )
             return Mismatch("settings", name, *sides)
     tensors = zip_longest(mine.get("tensors", []), theirs.get("tensors", []))
     for number, (a, b) in enumerate(tensors):
@@ -410,7 +424,10 @@ def agreed_mean(local_value: float | Refused, ctx: RoundContext) -> CommCoroutin
     else:
         peers = range(1, ctx.N)
         frames = yield from sendrecv(recvs=tuple(Recv(rank, max_bytes) for rank in peers))
-        values = [local_value, *(_number(f, rank, ctx) for f, rank in zip(frames, peers, strict=True))]
+        values = [
+            local_value,
+            *(_number(f, rank, ctx) for f, rank in zip(frames, peers, strict=True)),
+        ]
         errors = [c for c in values if not isinstance(c, float)]
         numbers = [c for c in values if isinstance(c, float) and not math.isnan(c)]
         mean = sum(numbers) / len(numbers) if numbers else math.nan
@@ -469,7 +486,9 @@ def compare(vectors: Held, ctx: RoundContext) -> CommCoroutine[None]:
     """
     local_digests = {name: digests(tensor, spans) for name, (tensor, spans) in vectors.items()}
     address = ctx.address(ctx.rank, WATCH_PART)
-    decision = yield from decide({"held": local_digests}, strict(first_difference), address, ctx.N, HELLO_BOUND)
+    decision = yield from decide(
+        {"held": local_digests}, strict(first_difference), address, ctx.N, HELLO_BOUND
+    )
     if decision["ranks"]:
         spans = vectors[decision["name"]][1] if decision["name"] in vectors else ctx.spans
         raise DivergedError(decision["ranks"], _describe_difference(decision, spans), ctx.round)
@@ -533,14 +552,22 @@ def first_difference(infos: list[Info]) -> Info:
         info["held"] if isinstance(info.get("held"), dict) else {} for info in infos
     ]
     for name in dict.fromkeys(name for rank_digests in by_rank for name in rank_digests):
-        digests = {rank: str(rank_digests[name]) for rank, rank_digests in enumerate(by_rank) if name in rank_digests}
+        digests = {
+            rank: str(rank_digests[name])
+            for rank, rank_digests in enumerate(by_rank)
+            if name in rank_digests
+        }
         (commonest, count), *minority = Counter(digests.values()).most_common()
         if minority:
             has_majority = 2 * count > len(digests)
-            ranks = [rank for rank, digest in digests.items() if digest != commonest or not has_majority]
+            ranks = [
+                rank for rank, digest in digests.items() if digest != commonest or not has_majority
+            ]
             different = next(digest for digest in digests.values() if digest != commonest)
             pieces = range(0, max(len(commonest), len(different)), DIGEST)
-            offset = next(n for n in pieces if commonest[n : n + DIGEST] != different[n : n + DIGEST])
+            offset = next(
+                n for n in pieces if commonest[n : n + DIGEST] != different[n : n + DIGEST]
+            )
             piece = offset // DIGEST
             return {"ranks": ranks, "name": name, "piece": piece, "pieces": len(pieces)}
     return {"ranks": []}

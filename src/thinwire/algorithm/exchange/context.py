@@ -67,7 +67,9 @@ class RoundContext:
             configured = self.thinned[0]  # This context is a copy, possibly for another round.
         current = in_stage(configured, self.turn, sparsity_at(self.H, self.turn))
         object.__setattr__(self, "compressor", current)
-        object.__setattr__(self, "thinned", None if current is configured else (configured, current))
+        object.__setattr__(
+            self, "thinned", None if current is configured else (configured, current)
+        )
 
     @property
     def turn(self) -> int:

@@ -45,7 +45,9 @@ def first_nonfinite(index: Tensor | None, values: Tensor, starts: Tensor) -> int
         return find_nonfinite(values, starts)
     if index.device != host.CPU and find_nonfinite(values, host.ints([0, len(values)])) < 0:
         return -1  # Mapping elements to tensors is needed only if a value is not finite.
-    return find_nonfinite(values, host.to_cpu(torch.searchsorted(index, host.constant(starts, index.device))))
+    return find_nonfinite(
+        values, host.to_cpu(torch.searchsorted(index, host.constant(starts, index.device)))
+    )
 
 
 def nonfinite_once_encoded(payload: Payload, kept: Tensor, C: Compressor, starts: Tensor) -> int:

@@ -181,8 +181,14 @@ class Inbox:
             NonFiniteError: finite updates sum to an infinity.
         """
         result = self.mean(self.shares(bound))
-        share = result.weights[result.updates.index(sent_update)] if sent_update and result.weights else 1.0
-        return Outcome(u, [replace(result, sent=sent_update, share=kept_share(share))], self.codec.ctx)
+        share = (
+            result.weights[result.updates.index(sent_update)]
+            if sent_update and result.weights
+            else 1.0
+        )
+        return Outcome(
+            u, [replace(result, sent=sent_update, share=kept_share(share))], self.codec.ctx
+        )
 
     def mean(self, shares: Sequence[float] = ()) -> Result:
         """Returns the mean of all updates in rank order; see `checked_mean`."""

@@ -345,7 +345,9 @@ class Hub(Exchange):
                 f"version {int(state['version'])}"
             )
         # A refused update stays entirely in the residual.
-        model = replace(self.model(anchor, head, reader, ctx), sent=sent_update if head.taken else None)
+        model = replace(
+            self.model(anchor, head, reader, ctx), sent=sent_update if head.taken else None
+        )
         return Outcome(u, [model], ctx, {**state, "version": host.ints([head.version])})
 
     def model(self, anchor: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> Result:
@@ -373,8 +375,13 @@ class Hub(Exchange):
             model = replace(model, updates=frames)
         else:
             messages = [self._read_resent_update(len(versions), reader, ctx) for _ in versions]
-            updates, divisors = [update for update, _ in messages], [divisor for _, divisor in messages]
-            model = replace(model, updates=updates, weights=[-1.0] * len(messages), divisors=divisors)
+            updates, divisors = (
+                [update for update, _ in messages],
+                [divisor for _, divisor in messages],
+            )
+            model = replace(
+                model, updates=updates, weights=[-1.0] * len(messages), divisors=divisors
+            )
         reader.end()
         try:
             Outcome.of(model, ctx).check()
@@ -391,7 +398,9 @@ class Hub(Exchange):
         key = reply_key(ctx.key.seed, ctx.round, ctx.rank)
         return Codec(ctx.coded_by(self.downlink.compressor, key), 1).read(reader, key.rank)
 
-    def _read_stream_frame(self, version: int, count: int, reader: Reader, ctx: RoundContext) -> Update:
+    def _read_stream_frame(
+        self, version: int, count: int, reader: Reader, ctx: RoundContext
+    ) -> Update:
         """Reads the stream frame that follows `version`; the reply contains `count` frames."""
         if not isinstance(self.downlink, Stream):
             reader.fail(
@@ -405,7 +414,9 @@ class Hub(Exchange):
         piece.end()
         return update
 
-    def _read_resent_update(self, count: int, reader: Reader, ctx: RoundContext) -> tuple[Update, float]:
+    def _read_resent_update(
+        self, count: int, reader: Reader, ctx: RoundContext
+    ) -> tuple[Update, float]:
         """Reads another worker's update and its divisor; the reply contains `count` updates."""
         if not isinstance(self.downlink, Exact) or self.outer != Average():
             reader.fail(f"the reply repeats other workers' messages, which {self!r} does not do")
@@ -414,7 +425,9 @@ class Hub(Exchange):
             reader.fail(f"an update that is divided by {divisor} is not finite")
         frame = reader.take(length, "message")
         address = address_of(frame)
-        message, sender_ctx = _open_message(frame, Address(ctx.run, address.round, address.rank), ctx)
+        message, sender_ctx = _open_message(
+            frame, Address(ctx.run, address.round, address.rank), ctx
+        )
         update = Codec(sender_ctx, count).read(message, address.rank)
         message.end()
         return update, divisor

@@ -198,12 +198,17 @@ def mix(
     """
     rank, row = ctx.rank, topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
     requests_repair = repair is not None and repair.pleads
-    payload, frame, error = _encode_message(v, ctx, silent, requests_repair, v if beside is None else beside)
+    payload, frame, error = _encode_message(
+        v, ctx, silent, requests_repair, v if beside is None else beside
+    )
     max_bytes, receivers = max_message_bytes(ctx, repair is not None), receivers_of(ctx, topology)
     frames_to: dict[int, Bytes] = dict.fromkeys(receivers, frame)
     if repair is not None and error is None:
         frames_to |= repair.with_replica(frame, ctx)
-    sends = tuple(Send(receiver, frames_to[receiver], max_bytes) for receiver in rightwards(frames_to, rank, ctx.N))
+    sends = tuple(
+        Send(receiver, frames_to[receiver], max_bytes)
+        for receiver in rightwards(frames_to, rank, ctx.N)
+    )
     senders = leftwards((j for j in row if j != rank), rank, ctx.N)
     frames = yield from sendrecv(sends, tuple(Recv(j, max_bytes) for j in senders))
     if error is not None:
@@ -511,7 +516,9 @@ def propagate_abort(
                 for receiver in receivers_of(round_ctx, topology)
                 if receiver not in informed
             )
-        informed = informed.union(*(receivers_of(replace(round_ctx, rank=i), topology) for i in informed))
+        informed = informed.union(
+            *(receivers_of(replace(round_ctx, rank=i), topology) for i in informed)
+        )
         if round >= ctx.round and len(informed) == ctx.N:
             break
     yield CommStep(tuple(sends), departed=tuple(stopped))

@@ -180,10 +180,15 @@ class Tile:
         if len(result.addends) == result.times == 1:
             piece.keep_unsent(self.sent)
         else:
-            add, pending_entries = kernels.active(self.ctx.device).add_entries, Entries(piece.vector())
+            add, pending_entries = (
+                kernels.active(self.ctx.device).add_entries,
+                Entries(piece.vector()),
+            )
             piece.residual.zero_()
             for addend in result.addends:
-                add(piece.residual, pending_entries if addend is None else self.entries[addend], 1.0)
+                add(
+                    piece.residual, pending_entries if addend is None else self.entries[addend], 1.0
+                )
             add(piece.residual, self.sent, -float(result.times))
         if result.share != 1:
             piece.residual.mul_(host.float_(result.share))
@@ -319,7 +324,9 @@ def _magnitude_bounds(result: Result) -> Iterator[float | Tensor]:
         for compressor, part in _payloads(update):
             scale_bound = largest(part, compressor)
             update_divisor = result.divisors[n] if result.divisors else 1.0
-            for limit in [scale_bound] if scale_bound < host.LARGEST else _measured(compressor.values(part)):
+            for limit in (
+                [scale_bound] if scale_bound < host.LARGEST else _measured(compressor.values(part))
+            ):
                 yield limit / update_divisor
 
 

@@ -96,10 +96,14 @@ class GatherListed(Gather):
         sent_update = sent_update if bytes(frames[ctx.rank]) == bytes(frame) else None
         shares: tuple[float, ...] = ()
         if self.bound is not None:
-            norms = yield from ranks.together(lambda: listed.read(listed_frames, sent_update).norms())
+            norms = yield from ranks.together(
+                lambda: listed.read(listed_frames, sent_update).norms()
+            )
             shares = _shares(listed_frames, (yield from ranks.collect(norms)), self.bound)
         weights = shares or self.weights()
-        result = yield from ranks.together(lambda: listed.read(listed_frames, sent_update).mean(weights))
+        result = yield from ranks.together(
+            lambda: listed.read(listed_frames, sent_update).mean(weights)
+        )
         by_rank = dict(zip(listed_frames, shares, strict=False))
         if shares:
             yield from noted([by_rank.get(rank, 1.0) for rank in range(self.N)])
@@ -187,7 +191,10 @@ class _Listed:
         # Computing norms decodes the values, so first wait for the device to validate the bodies.
         settle(self._unchecked)
         self._unchecked, C = [], self._ctx.compressor
-        return [(*rank_and_part, norm_of(part.payload, C)) for rank_and_part, part in self._parts.items()]
+        return [
+            (*rank_and_part, norm_of(part.payload, C))
+            for rank_and_part, part in self._parts.items()
+        ]
 
     def mean(self, weights: Sequence[float]) -> Result:
         """Returns the mean of the updates, once they are known to be valid."""
@@ -195,7 +202,9 @@ class _Listed:
         return checked_mean(updates, weights, self._ctx, self._unchecked)
 
 
-def _shares(listed: Iterable[int], norms_by_rank: Iterable[Norms], bound: Bound) -> tuple[float, ...]:
+def _shares(
+    listed: Iterable[int], norms_by_rank: Iterable[Norms], bound: Bound
+) -> tuple[float, ...]:
     """Returns each listed update's weight, given the norms that each rank has computed."""
     norms = {(rank, part): norm for rank_norms in norms_by_rank for rank, part, norm in rank_norms}
     # Sum exactly, since workers that are sharded differently see the parts in a different order.

@@ -110,7 +110,9 @@ def cut(ctx: RoundContext, pipeline: int) -> list[list[Piece]]:
         spans, key = ctx.spans.piece(low, high), ctx.key.of_part(part)
         return Piece(replace(ctx, spans=spans, part=part, key=key), low, high)
 
-    return [[piece(*extent) for extent in places(ctx.spans.d, ctx.N, g, pipeline)] for g in range(ctx.N)]
+    return [
+        [piece(*extent) for extent in places(ctx.spans.d, ctx.N, g, pipeline)] for g in range(ctx.N)
+    ]
 
 
 def places(d: int, N: int, segment: int, pipeline: int) -> Iterator[tuple[int, int, int]]:
@@ -154,7 +156,9 @@ class RecvQueue:
     ) -> CommCoroutine[list[Bytes]]:
         """Yields a step with these sends and the next `count` receives; returns their frames."""
         now = tuple(self._remaining.popleft() for _ in range(count))
-        frames = yield CommStep(sends, now, tuple(islice(self._remaining, self._ahead)), flush=flush)
+        frames = yield CommStep(
+            sends, now, tuple(islice(self._remaining, self._ahead)), flush=flush
+        )
         assert isinstance(frames, list)
         return frames
 

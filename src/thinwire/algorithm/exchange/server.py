@@ -157,7 +157,9 @@ class Server(Exchange):
             max_down += SHARE * ctx.N
         send = Send(self.root, frame, max_up)
         if ctx.rank == self.root:
-            frames = yield from sendrecv((send,), tuple(Recv(rank, max_up) for rank in range(ctx.N)))
+            frames = yield from sendrecv(
+                (send,), tuple(Recv(rank, max_up) for rank in range(ctx.N))
+            )
             reply, answer = self._answer(frames, inbox, state)
             workers = (rank for rank in range(ctx.N) if rank != self.root)
             yield from sendrecv(tuple(Send(rank, reply, max_down) for rank in workers))

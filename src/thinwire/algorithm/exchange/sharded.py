@@ -111,9 +111,7 @@ def why_not_sharded(compressor: Compressor) -> str | None:
     for C in compressors_in(compressor):
         sparsifier = C.sparsifier
         if C.rescales:
-            return (
-                f"{C!r} rescales the entries that it keeps, and would rescale their mean again"
-            )
+            return f"{C!r} rescales the entries that it keeps, and would rescale their mean again"
         if sparsifier.drops and sparsifier.density is None:
             return f"{C!r} keeps a number of entries, k, which would apply to each part of a tensor"
         if sparsifier.scope == "global" or (C.quantizer.scales and C.quantizer.scope == "global"):

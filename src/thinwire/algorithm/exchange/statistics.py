@@ -75,11 +75,18 @@ def rule_of(exchange: object) -> Rule:
 
 def _by_layer(layers_by_rank: Sequence[Layers]) -> dict[int, list[torch.Tensor]]:
     numbers = sorted({number for layers in layers_by_rank for number in layers})
-    return {number: [layers[number] for layers in layers_by_rank if number in layers] for number in numbers}
+    return {
+        number: [layers[number] for layers in layers_by_rank if number in layers]
+        for number in numbers
+    }
 
 
 def agree_beside(
-    exchange: CommCoroutine[R], local_layers: Layers, sizes: Sequence[int], rule: Rule, ctx: RoundContext
+    exchange: CommCoroutine[R],
+    local_layers: Layers,
+    sizes: Sequence[int],
+    rule: Rule,
+    ctx: RoundContext,
 ) -> CommCoroutine[tuple[R, Layers]]:
     """Runs an exchange; returns its result, and the layers that the ranks agree on meanwhile.
 
@@ -114,10 +121,17 @@ def agree_beside(
 
 
 def _reduce_at_owners(
-    local_layers: Layers, sizes: Sequence[int], owners: int, rule: Rule, max_bytes: int, ctx: RoundContext
+    local_layers: Layers,
+    sizes: Sequence[int],
+    owners: int,
+    rule: Rule,
+    max_bytes: int,
+    ctx: RoundContext,
 ) -> CommCoroutine[Bytes | None]:
     """Sends each layer to its owner. Returns the frame of results on an owner, else None."""
-    owned = [{n: values for n, values in local_layers.items() if n % owners == r} for r in range(owners)]
+    owned = [
+        {n: values for n, values in local_layers.items() if n % owners == r} for r in range(owners)
+    ]
     sends = tuple(Send(r, _sealed(layers, sizes, ctx), max_bytes) for r, layers in enumerate(owned))
     recvs = tuple(Recv(rank, max_bytes) for rank in range(ctx.N)) if ctx.rank < owners else ()
     frames = yield from sendrecv(sends, recvs)

@@ -113,7 +113,9 @@ def two_phase(
     N, r, has_residual = ctx.N, ctx.rank, u.residual is not None
     coder, up = PieceCoder(ctx, u), cut(ctx, pipeline)
     down = up if back is None else [[piece.as_mean(back) for piece in segment] for segment in up]
-    max_up, max_down = ([[p.max_bytes for p in segment] for segment in segments] for segments in (up, down))
+    max_up, max_down = (
+        [[p.max_bytes for p in segment] for segment in segments] for segments in (up, down)
+    )
     order = Schedule.of(r, ctx.spans.d, max_up, max_down, ctx.far)
     throttled = order.ahead < len(up[r])
     recvs = RecvQueue(

@@ -102,7 +102,9 @@ class DeviceReader(Reader):
         begin, grouping = self._at, (counts, groups, domains)
         self._device_reads.append((begin, lambda reader: reader.index(*grouping, most)))
         host_bytes = as_tensor(self._view[begin : begin + most], VALUE)
-        found = read_index(host_bytes, self._device_body.view(torch.int64), begin, *grouping, self._error_flag())
+        found = read_index(
+            host_bytes, self._device_body.view(torch.int64), begin, *grouping, self._error_flag()
+        )
         if found is None:
             return super().index(*grouping, most)
         index, used = found

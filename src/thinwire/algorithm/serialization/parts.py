@@ -61,7 +61,9 @@ class Sharding:
         numbers: dict[tuple[Box, ...], int] = {}
         picks = [numbers.setdefault(cut, len(numbers)) for cut in zip(*boxes, strict=True)]
         cuts = ([len(cut[0]), *(n for box in cut for ends in box for n in ends)] for cut in numbers)
-        return _parsed(b"".join(map(_encode_numbers, ([len(boxes), len(numbers)], *cuts, picks))), whole)
+        return _parsed(
+            b"".join(map(_encode_numbers, ([len(boxes), len(numbers)], *cuts, picks))), whole
+        )
 
     @staticmethod
     @lru_cache(maxsize=16)
@@ -134,7 +136,9 @@ def _is_partition(ends: NDArray[np.int64], shape: tuple[int, ...]) -> bool:
     low, high = ends[..., 0], ends[..., 1]
     if ends.shape[1] != len(shape) or (high < low).any() or (high > shape).any():
         return False
-    overlaps = (np.maximum(low[:n], low[n]) < np.minimum(high[:n], high[n]) for n in range(len(ends)))
+    overlaps = (
+        np.maximum(low[:n], low[n]) < np.minimum(high[:n], high[n]) for n in range(len(ends))
+    )
     are_disjoint = not any(by_axis.all(1).any() for by_axis in overlaps)
     return are_disjoint and sum(map(prod, (high - low).tolist())) == prod(shape)
 
@@ -183,7 +187,12 @@ class UpdateParts:
         if not text:
             return seal(Kind.UPDATE, address, *ordered)
         return seal(
-            Kind.PARTS, address, _encode_numbers([len(text)]), text, _encode_numbers(map(len, ordered)), *ordered
+            Kind.PARTS,
+            address,
+            _encode_numbers([len(text)]),
+            text,
+            _encode_numbers(map(len, ordered)),
+            *ordered,
         )
 
 

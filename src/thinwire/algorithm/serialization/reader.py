@@ -88,7 +88,9 @@ class Reader:
         """Does the same as `floats` for values of a model's size, which stay in their frame."""
         values = Floats(self.take(4 * n, what))
         for chunk in flat.cuts(n):
-            Reader(values.data[4 * chunk.start :], self.where).floats(chunk.stop - chunk.start, what)
+            Reader(values.data[4 * chunk.start :], self.where).floats(
+                chunk.stop - chunk.start, what
+            )
         return values
 
     def values(self, n: int, what: str) -> Tensor:

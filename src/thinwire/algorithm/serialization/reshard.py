@@ -126,13 +126,17 @@ def _tiles(sender: Sharding, receiver: Sharding, rank: int, cuts: tuple[int, ...
     for low, high in pairwise(cuts):
         tile_rows = list(_rows_between(receiver, rank, low, high))
         reads = [
-            read for part in sender.needed_by(receiver, rank) for read in _reads(sender, part, tile_rows)
+            read
+            for part in sender.needed_by(receiver, rank)
+            for read in _reads(sender, part, tile_rows)
         ]
         tiles.append(_Tile(tile_rows[0][1].low, tile_rows[-1][1].high, reads))
     return tiles
 
 
-def _rows_between(sharding: Sharding, rank: int, low: int, high: int) -> Iterator[tuple[int, _Rows]]:
+def _rows_between(
+    sharding: Sharding, rank: int, low: int, high: int
+) -> Iterator[tuple[int, _Rows]]:
     """Yields (tensor index, rows) for the rows that contain a rank's elements low:high."""
     starts = sharding.spans(rank).offsets
     for t in range(bisect_right(starts, low) - 1, bisect_left(starts, high)):

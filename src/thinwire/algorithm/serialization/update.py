@@ -190,7 +190,9 @@ def read_update(
                 else:
                     places = sparsifier.select(host.empty(0, device=device), part.layout, run_key)
                 kept.append((part, compact(places, rest[: len(rest) - len(reader)], part, N)))
-            runs.append(Payload(layout, None, read_values(reader, run.compressor, layout, device), run_key))
+            runs.append(
+                Payload(layout, None, read_values(reader, run.compressor, layout, device), run_key)
+            )
         return Update.of(C, spans, key, device, runs, kept)
 
     return once(reader, (C, spans, key, device, slices), read)
@@ -230,7 +232,10 @@ def _domains(layout: Layout) -> tuple[_Domain, ...]:
         firsts = torch.searchsorted(layout.groups, layout.domains).tolist()
     domains = []
     extents = zip(
-        pairwise(layout.domains.tolist()), pairwise(firsts), layout.domain_counts.tolist(), strict=True
+        pairwise(layout.domains.tolist()),
+        pairwise(firsts),
+        layout.domain_counts.tolist(),
+        strict=True,
     )
     for (low, high), (a, b), kept in extents:
         if b == a + 1:

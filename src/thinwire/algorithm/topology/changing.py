@@ -76,7 +76,9 @@ class OnePeerExponential(Topology):
         self.check_workers(N)
         # One period leaves a factor below 1, so a few of them certainly halve the error.
         rounds, half = range(64 * self.period(N)), 0.5 + 1e-12
-        return next((r for r in rounds if self._error_factors(N, r).max(initial=0.0) <= half), math.inf)
+        return next(
+            (r for r in rounds if self._error_factors(N, r).max(initial=0.0) <= half), math.inf
+        )
 
     def _error_factors(self, N: int, rounds: int) -> Matrix:
         # Circulants share their eigenvectors: |lambda_k| of the product is the product of

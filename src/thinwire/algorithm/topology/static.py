@@ -225,7 +225,9 @@ class Hypercube(Uniform):
 
     def neighbours(self, rank: int, N: int, round: int = 0, seed: int = 0) -> tuple[int, ...]:
         self.check_rank(rank, N)
-        return _distinct_neighbours(rank, tuple(rank ^ (1 << bit) for bit in range(N.bit_length() - 1)))
+        return _distinct_neighbours(
+            rank, tuple(rank ^ (1 << bit) for bit in range(N.bit_length() - 1))
+        )
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
@@ -455,7 +457,9 @@ class Graph(Static):
         if self.weights == "fastest":
             return row_of(rank, {j: self._fastest[min(rank, j), max(rank, j)] for j in neighbours})
         half = 0.5 if self.weights == "lazy" else 1.0
-        return row_of(rank, {j: half / (1 + max(len(neighbours), len(self._near[j]))) for j in neighbours})
+        return row_of(
+            rank, {j: half / (1 + max(len(neighbours), len(self._near[j]))) for j in neighbours}
+        )
 
     def degree(self, N: int) -> int:
         self.check_workers(N)
