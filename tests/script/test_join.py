@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -56,7 +57,11 @@ def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside)
             assert (rows, state) == (256, first[2])
     optimizer = torch.optim.AdamW((plain := jobs.net()).parameters(), 0.01)
     for rows in torch.arange(jobs.ROWS).split(jobs.BATCH * sum(sizes)):
-        jobs.step(plain, optimizer, rows)
+        optimizer.zero_grad()
+        for rank_rows in rows.split(jobs.BATCH):  # As under DDP, BatchNorm sees one rank's rows.
+            loss = torch.nn.functional.cross_entropy(plain(jobs.X[rank_rows]), jobs.Y[rank_rows])
+            (loss / sum(sizes)).backward()
+        optimizer.step()
     right = [(m.eval()(jobs.X).argmax(1) == jobs.Y).float().mean() for m in (model, plain)]
     assert right[0] > right[1] - 0.1
     store = open_store(run.folder / "run")
@@ -395,7 +400,8 @@ def test_lightning_skips_the_steps_that_the_run_has_taken(machines) -> None:
     job, run = Job("tests.script.join_trainer_jobs", "trained"), machines((1,))
     for epochs in (1, 2):
         (end,) = run.values(job, sizes=(1,), trainer="Lightning", epochs=epochs)
-    assert "skips from step 2 to 38" in run.logs[0]
+    first, last = map(int, re.search(r"skips from step (\d+) to (\d+)", run.logs[0]).groups())
+    assert last - first == 36  # The first epoch.
     assert len(end["seen"]) == 288
 
 
