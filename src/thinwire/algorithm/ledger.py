@@ -159,7 +159,10 @@ def unsent(exchange: Exchange, exchange_state: ExchangeState, N: int) -> Tensor:
 
 
 def conservation_error(books: list[dict[str, Tensor]]) -> float:
-    """Returns ||start + updates - applied - residual - forgotten|| / ||updates||, each summed.
+    """Returns ||start + updates - applied - residual - forgotten|| / ||updates||.
+
+    The numerator's terms are summed over the workers. The denominator is the largest norm of one
+    worker's updates, since the updates of different workers may cancel.
 
     Args:
         books: `optimizer.books()` of every worker that ever took part. The residual of a worker
