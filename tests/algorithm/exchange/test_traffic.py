@@ -147,3 +147,15 @@ def test_a_model_of_70_billion_takes_no_memory_and_no_time() -> None:
 def test_what_depends_on_what_is_learned_is_refused() -> None:
     with pytest.raises(tw.ConfigError, match="real frames"):
         asks(tw.Asynchronous().traffic(TrafficContext(0, 2, 0, 0, Sizes(SIGNTOPK, SPANS))))
+
+
+def test_each_fragment_of_marsit_has_its_own_dense_rounds() -> None:
+    sizes = Sizes(tw.Sign(), 1000)
+
+    def steps(round: int, fragments: int) -> list:
+        context = TrafficContext(0, 2, round, 0, sizes, fragments)
+        return [shape(ask) for ask in asks(tw.Marsit(K=2).traffic(context))]
+
+    dense, signs = steps(0, 1), steps(1, 1)
+    assert dense != signs
+    assert [steps(round, 2) for round in range(4)] == [dense, dense, signs, signs]

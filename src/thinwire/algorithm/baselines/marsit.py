@@ -74,7 +74,7 @@ class Marsit(Exchange):
         return {"residual": ctx.zeros()}
 
     def traffic(self, at: TrafficContext) -> Traffic:
-        if self._is_dense(at.round):
+        if self._is_dense(at.turn):
             dense = replace(at, sizes=Sizes(Identity(), at.sizes.model))
             yield from two_phase_traffic(dense, Ring().pipeline)
             return
