@@ -29,30 +29,37 @@ FURTHER_JOBS = {
 LABELS = {job: label.removesuffix(r"\*") for job, label in JOBS.items()} | FURTHER_JOBS
 
 LINK = f"""\
-Two ranks train [the peers' GPT](peers.md) of {PARAMETERS:,} parameters with AdamW, in {STEPS}
-steps. Each is a network namespace with one CPU thread, and their link has {RATE / 1e6:g} Mbit/s
-and no added delay. All methods have DDP's learning rate, and one bucket. A cell has the median of
-three seeds, with the lowest and the highest. The loss is in bits a byte of held-out text, and MB is
-what an interface counted in its busier direction, with all headers. *Top-k* is the first paper's
-operator on the gradients: it sends that share of the entries in two bits, with error feedback."""
+Two ranks train [a small GPT](peers.md) of {PARAMETERS:,} parameters with AdamW, for {STEPS} steps.
+Each rank is a network namespace with one CPU thread, and their link has {RATE / 1e6:g} Mbit/s and
+no added delay. All methods use DDP's learning rate and a single gradient bucket.
+
+Each cell is the median of three seeds, with their range in parentheses. *Loss* is in bits per byte
+of held-out text. *MB* is the traffic of a network interface in its busier direction, including all
+headers. *Top-k* applies the compressor of Qsparse-local-SGD to the gradients: it sends the given
+percentage of the elements in two bits each, with error feedback."""
 PICTURE = f"![The loss against the bits on the link, for the hook, PowerSGD and top-k]({NAME}.png)"
 QUALITY = """\
-Workers in one process train [these recipes](fine_tunings.md), and share each batch equally. They
-average their gradients before clipping, exactly or through the codec, with the same batches and
-random numbers. Eight workers round twice: each its gradient, and each owner its sum.
-A cell has the mean of the seeds, with the lowest and the highest. *Sent* counts the bits per
-parameter that the workers have really sent, with the first four steps at 4 bits.
+Workers in one process train [these recipes](fine_tunings.md), and split each batch equally. They
+average their gradients before clipping, either exactly or with compression, on the same batches and
+with the same random numbers. With eight workers, gradients are quantized twice: each worker
+quantizes its gradient, and the owner of each segment quantizes that segment's sum.
 
-The codec's options were chosen on the GPT from scratch, and its method on most of the other jobs.
-DistilBERT had no part in either."""
+Each cell is the mean of the seeds, with their range in parentheses. *Sent* is the number of bits
+per parameter that the workers actually sent, including the first four steps, which use 4 bits.
+*Exact loss* is the loss with exact gradients. The last two columns compare the compressed run with
+the exact one: the ratio of their losses, and the difference in accuracy.
+
+The codec's options were tuned on the GPT trained from scratch, and its method was chosen on most of
+the other jobs. DistilBERT was used for neither."""
 CODING = """\
-One thread works on normal numbers, and each figure is the median of its processor time in 21 calls.
-A *copy* is the time of `Tensor.copy_` for the same vector; the processor's cache holds the shorter
-one. `apply` adds two bodies. A *whole step* also copies the gradients of 448 tensors in and out,
-and checks the other worker's body."""
+One thread compresses normally distributed values, and each figure is the median CPU time of 21
+calls. *In copies* is that time as a multiple of `Tensor.copy_` on the same vector. The shorter
+vector fits in the CPU's cache. `apply` sums two compressed gradients. A *whole step* also copies
+the gradients of 448 tensors in and out, and validates the other worker's message."""
 FACTORING = """\
-One thread takes one machine's part in an exchange between two, for the 22.7 M parameters of MiniLM.
-Half of those are an embedding table, of which the step has used 150 rows."""
+One thread does one machine's work in a two-machine exchange, for the 22.7 M parameters of MiniLM.
+Half of the parameters are in an embedding table, of which the step uses 150 rows. *MB* is the
+amount that the machine sends."""
 
 
 def spread(middle: float, values: Sequence[float], form: str) -> str:

@@ -24,69 +24,71 @@ FLOPS = 100e12
 """Of the simulation: a machine's steps, the tokens of each, and its GPU's operations a second."""
 
 ABOUT = f"""\
-The measured tables are whole runs with local steps (`--sync updates`), whose machines start
-together. [Synchronous steps](synchronous.md) have a page of their own.
+The measured tables show complete runs with local steps (`--sync updates`), in which the machines
+start together. [Synchronous steps](synchronous.md) have their own page.
 A machine is a network namespace with one CPU thread, and no step sleeps. The link has
 {RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. The script's command is the same on
 one machine and, with thinwire, on two.
 
-**Seconds** run from the beginning of the first step until all machines have saved their file.
-**Traffic** is all that the first machine's interface counted, in both directions together, from the
-start of the command to its end. Of several runs, the tables have the median. Both machines of
-thinwire saved the same weights, bit for bit."""
+**Seconds** are measured from the start of the first step until all machines have saved their file.
+**Traffic** is the total on the first machine's network interface, in both directions together, from
+the start of the command to its end. Where there are several runs, each cell is their median. With
+thinwire, both machines saved bit-identical weights."""
 LORA = """\
 [The guide's script](../../docs/getting-started/fine-tune-with-lora.md)
 trains adapters of 2.44 M parameters for Hugging
 Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
 LORA_NOTES = """\
-The limit is a speed-up of 2. Here the two cores that train also compress the updates, and run the
-listener. [Their speed varies](overhead.md): beside the runs with Muon and DDP, which were timed on
-another occasion, one machine took 162 s.
+The ideal speedup is 2. Here the two cores that train also compress the updates, and run the
+listener, which relays them. [The cores' speed varies](overhead.md): the runs with Muon and DDP are
+best compared with a single-machine time of 162 s, measured under the same conditions.
 
-DDP does not send the model at its start either. AdamW has the script's learning rate in all three
-rows. Muon has the better of that rate and three times as much, so only it was tuned."""
+Like thinwire, DDP does not send the model at startup here. All three AdamW rows use the script's
+learning rate. Only Muon was tuned: it uses the better of that rate and three times that rate."""
 BANKING = """\
-A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches
-of 32."""
+A `Trainer` fine-tunes all 23 M parameters of MiniLM for one epoch of Banking77, in batches of 32.
+*First forecast* is the first speedup that the run's log predicts."""
 BANKING_NOTES = """\
-The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
-Casanueva and others.
+The classifier's head is newly initialized, so before training it guesses among 77 classes.
+Banking77 is by Casanueva and others.
 
-The forecast is low, probably because it takes a whole batch for twice the work of its half. A batch
-is padded to its longest text, so a whole one has more padding.
+The forecast is too low, probably because it assumes that a whole batch is twice the work of half a
+batch. A batch is padded to its longest text, so a whole batch has more padding.
 
-**The higher accuracy is no gain of the second machine.** After one epoch with AdamW this model is
-far from converged, and thinwire's orthogonalized updates probably learn faster, as
-[Muon does on one machine](peers.md). We have not run Muon here."""
+**The higher accuracy does not come from the second machine.** After one epoch with AdamW this model
+is far from converged, and thinwire's orthogonalized updates probably learn faster, as
+[Muon does on one machine](peers.md). We have not run Muon on this job."""
 UNEQUAL = """\
 The same script trains the layers of BERT-Tiny, with 8 micro-batches in a step. Here steps do sleep:
 a micro-batch takes 40 ms on the first machine, and 120 ms on the second. No `--speed` is given."""
-UNEQUAL_NOTES = "The limit is a speed-up of 1.33."
+UNEQUAL_NOTES = "The ideal speedup is 1.33."
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
-for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
-Tiny Shakespeare. We ran that command on one machine and on two. It has no `DataLoader`, so its
-steps cannot be split, and each machine takes all steps, on other data. Ours were numbered."""
+for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and trains on
+Tiny Shakespeare. We ran that command on one machine and on two numbered machines. The script has no
+`DataLoader`, so its steps cannot be split, and each machine takes all steps, on different data."""
 NANOGPT_NOTES = """\
-The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
-"Held-out loss" scores that file on all of the validation text. Since the file may be from an
-earlier step, these seconds run to the end of the script. thinwire's lower loss comes from twice
-the data, and probably from orthogonalization: [Muon gains more on one machine](peers.md).
+The script prints a loss estimated from 20 random batches, and keeps the checkpoint with the best
+estimate. *Held-out loss* is that checkpoint's loss on the whole validation text. Since the
+checkpoint may be from an earlier step, the seconds here are measured to the end of the script.
+thinwire's lower loss comes from training on twice the data, and probably from orthogonalization:
+[Muon gains more on one machine](peers.md).
 
-**With a fixed number of steps that cannot be split, a second machine costs time.** The log's
-forecast for numbered machines compares with one machine that trains on as much data."""
+**With a fixed number of steps that cannot be split, a second machine makes the run slower.** For
+numbered machines, the log's forecast is relative to one machine that trains on as much data."""
 SCALE = f"""\
-**Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
-a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on
-a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. A cell has the speed-up over one such machine on the
-same data, and the traffic of a link in both directions together. All take local steps, also where
-a run would choose synchronous ones."""
+**Every cell is simulated.** Join mode's real protocol runs in virtual time, through a listener,
+with a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,}
+tokens on a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. Each cell gives the speedup over one such
+machine on the same data, and the link's traffic in both directions together. All runs take local
+steps, even where a real run would choose synchronous steps."""
 SCALE_NOTES = """\
-A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
-link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.
-Each step and each round also has [the host's measured cost](overhead.md), that of `launches`.
-The time of compression on a GPU is [an estimate](gpu_model.md). The simulation says nothing about
-the loss; [small models show what slow links cost](budgets.md)."""
+A star marks a run that warns that a second machine does not speed it up. More tokens per step help
+as much as a faster link does. At 1,000 Mbit/s a run chooses shorter rounds, which spend more time
+on compression but give a lower loss. Each step and each round also includes
+[the host overhead](overhead.md) measured for the `launches` job.
+The compression time on a GPU is [an estimate](gpu_model.md). The simulation says nothing about
+the loss; [small models show how slow links affect it](budgets.md)."""
 
 
 class Result(NamedTuple):
@@ -126,8 +128,8 @@ def _lora(rows: Sequence[Row]) -> str:
     forecast = median(row["forecast"] for row in find(rows, method=THINWIRE))
     return (
         f"{table(HEAD, [each.cells(results[0]) for each in results])}\n\n"
-        f"The log's first forecast was a speed-up of {forecast:.2f}, and at the end it reported "
-        f"{told:.2f}. Both assume that a step is as fast as on a machine alone."
+        f"The log first forecast a {forecast:.2f}x speedup, and reported {told:.2f}x at the end. "
+        "Both figures assume that a step is as fast as on a single machine."
     )
 
 

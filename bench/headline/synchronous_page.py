@@ -25,34 +25,40 @@ METHODS = {
     "slow_link": (ALONE, SLOW_LINK),
 }
 ABOUT = """\
-The machines have the README's commands, with default settings. They are timed and counted as in
-[the runs with local steps](headline.md), which also have DDP on the slower link. A cell has the
-median of the runs. Each has another seed, and is compared with one machine's of that seed. The runs
-of one seed were timed one after the other."""
+These runs use the README's commands with default settings. A machine is a network namespace with
+one CPU thread. Time and traffic are measured as in [the runs with local steps](headline.md), which
+also include DDP on the slower link.
+
+Each cell is the median of the runs. Every run has a different seed, and is compared with the
+single-machine run of that seed. *Over one machine's* is the ratio of their held-out losses."""
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
 EVALUATIONS = """\
-The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
+The same job evaluates 3,080 samples after every 50 steps, and the machines share that work. The
+first table gives the time and the speedup of the whole command, the evaluations and the steps."""
 ON_SLOW_LINK = """\
-The same job without evaluations has `--sync gradients`, and sends low-rank factors. One core
-needs about a tenth of a second per step to compute them, and the embedding's rows leave only after
-the backward pass."""
+The same job runs without evaluations and with `--sync gradients`, and sends low-rank factors. One
+core needs about a tenth of a second per step to compute them, and the embedding's rows are sent
+only after the backward pass."""
 NOTES = """\
-On both links the run chose 4-bit gradients. A step's loss on two machines is the mean of what they
-have logged. The two unconnected halves show the limit of this host: connected machines also wait
+On both links the run chose 4-bit gradients. On two machines, a step's loss is the mean of the
+losses that they logged. In *two unconnected halves*, each machine does half of the work without
+communicating, which shows the highest speedup possible on this host. Connected machines also wait
 for the slower core in every step, as DDP does. The host's speed varies, so a difference of a tenth
-between two rows means nothing.
+between two rows is within the noise.
 
-On the slower link, a gradient takes 210 ms, and the backward pass hides most of that."""
+On the slower link, sending a gradient takes 210 ms, most of which overlaps the backward pass."""
 DRIFT = """\
-Two copies of AdamW clip and apply the same random gradients, and nothing repairs them. A cell has
-the distance between their weights, as a share of how far those have moved."""
+Two copies of AdamW clip and apply the same random gradients, but round differently, and their
+weights are never resynchronized. Each cell is the distance between their weights, as a fraction of
+the distance that the weights have moved."""
 NOTES_ON_BANKING = """\
-A gradient of 4 bits has 12 MB, of which about half is sent: the embedding's rows of words that no
-recent batch has had are zero. A step waits for about 65 ms of coding, and for the part with the
-longest text. Both machines take the whole step of the optimizer. Under DDP the `Trainer` multiplies
-this model's loss by the number of ranks, so compare that row by its accuracy."""
+A 4-bit gradient takes 12 MB. Only about half of it is sent, because the embedding's rows are zero
+for words that occur in no recent batch. Each step waits for about 65 ms of compression, and for the
+machine whose share of the batch has the longest text. Both machines run the full optimizer step.
+Under DDP the `Trainer` multiplies this model's loss by the number of ranks, so compare that row by
+its accuracy."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

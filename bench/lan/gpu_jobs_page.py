@@ -51,27 +51,34 @@ JOBS = {
 }
 ABOUT = f"""\
 **This is a scale model, and no GPU has run it.** The jobs' sizes and step times are rough figures
-for one consumer GPU. The model of [the LAN benchmark](lan.md) plays each: it has the job's number
-of tensors, sleeps for its step time, and has a link that carries as many bits per parameter and
-step as the real one. We assume that {FIXED:.0%} of a pass's time does not shrink with its samples.
+for one consumer GPU. The small model of [the LAN benchmark](lan.md) imitates each job: it has the
+job's number of tensors and sleeps for the job's step time. Its link carries as many bits per
+parameter and step as the real link would. We assume that {FIXED:.0%} of the time of a forward and
+backward pass is fixed, and does not shrink with the batch.
 
-Each method's own time on the host counts in full. Four machines share two cores, so their steps are
-twice as long and their links half as fast, as if each had a core. QLoRA's steps are shortened to a
-quarter, so host time counts fourfold there. These runs last about a minute, and a run waits ten
-before it turns from synchronous steps that do not pay to local ones.
+Each method's overhead on the host counts in full. Four machines share two cores, so their steps are
+made twice as long and their links half as fast, as if each had its own core. QLoRA's steps are
+shortened to a quarter, so its host overhead counts fourfold. These runs last about a minute, which
+is less than the ten minutes that a run waits before it switches from slow synchronous steps to
+local steps.
 
-The model has only half a million parameters. Below 2 bits it therefore also sleeps for the real
-job's matrix products, at {GPU_FLOPS / 1e12:g} TFLOP/s and for tiles of {TILE_SIDE} x {TILE_SIDE}.
-It does not show a GPU's time for rounding each element, or for a round of local steps. The emulated
-link lets 6 kB pass at once, which hides part of the last bucket's transfer at these widths.
+The small model has only half a million parameters. With low-rank gradients (below 2 bits), it
+therefore also sleeps for as long as the real job's matrix products would take,
+at {GPU_FLOPS / 1e12:g} TFLOP/s and with tiles of {TILE_SIDE} x {TILE_SIDE}.
+It does not model the time that a GPU needs to quantize each element, or to compute a round of local
+steps. The emulated link allows bursts of 6 kB, which hides part of the last gradient bucket's
+transfer at these bit widths.
 
-thinwire has default settings. QLoRA's trainer accumulates micro-batches, and each machine takes
-whole ones. YOLO's loop accumulates by hand, so both methods cut each of its batches, as Ultralytics
-does under DDP. DDP exchanges only the last pass of a step."""
+thinwire runs with default settings. QLoRA's trainer accumulates micro-batches, and each machine
+takes whole micro-batches. YOLO's loop accumulates gradients by hand, so both methods split each of
+its batches, as Ultralytics does under DDP. DDP exchanges gradients only in the last pass of a step.
+In the table, *passes* is the number of forward and backward passes per step."""
 COLUMNS = """\
-Speedups are over one machine, in the second half of a run. *Learned* is the reduction of the small
-model's held-out loss, as a share of one machine's after the same steps. It is 100% under DDP. With
-local steps it says little about the real job; see [the fine-tunings](fine_tunings.md)."""
+The columns *thinwire* and *DDP* give the speedup over one machine, in the second half of a run.
+*Steps* is the kind of steps that thinwire chose. *Learned* is the reduction in the small model's
+held-out loss, as a percentage of the reduction on one machine after the same number of steps. It is
+100% under DDP. With local steps it says little about the real job; see
+[the fine-tunings](fine_tunings.md)."""
 
 
 def speedup(rows: Sequence[Row], **wanted: object) -> str:

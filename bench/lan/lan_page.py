@@ -43,19 +43,20 @@ WAYS = {
     "ddp": Way("DDP", 5, color="#d55e00"),
 }
 ABOUT = f"""\
-**This is a scale model, and no GPU has run it.** It stands for LoRA with {PARAMETERS / 1e6:g} M
+**This is a scale model, and no GPU has run it.** It represents LoRA with {PARAMETERS / 1e6:g} M
 trained parameters and a step of {STEP_SECONDS:g} s on one GPU, over {RATE / 1e9:g} Gbit/s. A small
-model sleeps in proportion to its samples, layer by layer. Each machine is a network namespace,
-whose link carries as many bits per parameter and step as the real one would. A real GPU gains less
-if a machine's share of the batch does not fill it.
+model imitates the GPU's compute time: each layer sleeps in proportion to the number of samples.
+Each machine is a network namespace, whose link carries as many bits per parameter and step as the
+real link would. A real GPU gains less if a machine's share of the batch does not fill it.
 
-All machines share two cores. So for every method, steps are longer and links slower by the same
-factor: {SLOWDOWNS[4]} with 4 machines, {SLOWDOWNS[8]} with 8, and {SLOWDOWNS[16]} with 16."""
+All machines share two cores, so for every method, steps are made longer and links slower by the
+same factor: {SLOWDOWNS[4]} with 4 machines, {SLOWDOWNS[8]} with 8, and {SLOWDOWNS[16]} with 16."""
 COLUMNS = """\
-A cell has the median of the runs. Time and traffic are those of the second half of a run, so they
-leave out the start. *Link* is what the busiest interface sent, in bits per parameter and step.
-*Learned* is the reduction of the held-out loss, as a share of one machine's after the same steps.
-PowerSGD has rank 8, and one bucket, so it does not overlap the backward pass."""
+Each cell is the median of the runs. Speedup and traffic are measured over the second half of a run,
+so they exclude startup. *Link* is the traffic sent by the busiest network interface, in bits per
+parameter and step. *Learned* is the reduction in held-out loss, as a percentage of the reduction on
+one machine after the same number of steps. PowerSGD uses rank 8 and a single gradient bucket, so
+its communication does not overlap the backward pass."""
 
 
 def _line(rows: Sequence[Row]) -> list[str]:
@@ -76,7 +77,7 @@ def page(rows: Sequence[Row]) -> list[str]:
     return [
         "# Many machines on a LAN",
         ABOUT,
-        f"![The speed-up of each method over the number of machines]({NAME}.png)",
+        f"![The speedup of each method over the number of machines]({NAME}.png)",
         COLUMNS,
         table(head, [_line(each) for each in groups if each]),
         source(rows),

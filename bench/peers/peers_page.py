@@ -23,26 +23,32 @@ OUTER = ((1.0, 0.2), (1.0, 0.5), (0.9, 0.7), (0.7, 0.9), (0.4, 0.9))
 FIELDS = ("method", "lr", "size", "outer")
 
 ABOUT = f"""\
-A GPT of {PARAMETERS:,} parameters learns Python's standard library from scratch, in {STEPS} steps
-of {WINDOWS} windows of 32 bytes. Every method trains on the same batches. One machine takes them
-whole, and two take half each, over a link of {RATE / 1e6:g} Mbit/s with a round trip of
-{1e3 * TRIP:g} ms. A machine is a network namespace with one CPU thread. Every figure is from a
-whole run, and no step sleeps.
+A GPT of {PARAMETERS:,} parameters trains from scratch on Python's standard library, for {STEPS}
+steps of {WINDOWS} windows of 32 bytes. Every method trains on the same batches. One machine takes
+whole batches, and two machines take half each, over a link of {RATE / 1e6:g} Mbit/s with a round
+trip of {1e3 * TRIP:g} ms. A machine is a network namespace with one CPU thread. Every figure is
+from a complete run, and no step sleeps. [The last section](#how-it-is-measured) defines the
+columns.
 
-thinwire orthogonalizes its updates, much as Muon does. So it should be compared with peers that
-have Muon, too."""
+thinwire orthogonalizes its updates, much as Muon does, so a fair comparison also runs the other
+methods with Muon."""
 METHOD = """\
-- **Loss** is in bits a byte of held-out text: the mean of three seeds, with the lowest and the
-  highest. One machine computes DDP's very gradients, so its row has DDP's losses.
-- **Seconds** run from the first step until the model is read. They are of one run of a peer, and
-  the mean of thinwire's three. **MB** is what an interface counted in its busier direction.
-- **thinwire** is `tw.DistributedDataParallel`, as in DDP mode, with DDP's rate and no option.
-- **Peers are tuned** on the first seed: DDP's and DiLoCo's learning rate, and DiLoCo's outer rate
-  and momentum. H and PowerSGD's rank were not tuned, and PowerSGD has DDP's rate.
+- **Loss** is in bits per byte of held-out text: the mean of three seeds, with their range. One
+  machine computes the same gradients as DDP, so its row shows DDP's losses.
+- **Seconds** are measured from the first step until the model is read. They are the mean of three
+  runs for thinwire, and from one run for the other methods.
+- **MB** is the traffic of a network interface in its busier direction.
+- **thinwire** is `tw.DistributedDataParallel`, as in DDP mode, with DDP's learning rate and default
+  options.
+- **The other methods are tuned** on the first seed: DDP's and DiLoCo's learning rate, and DiLoCo's
+  outer learning rate and momentum. H (the steps between exchanges) and PowerSGD's rank were not
+  tuned, and PowerSGD uses DDP's learning rate.
   A smaller H lowers DiLoCo's loss: with Muon and H = 8 it is 2.747, for twice the bytes.
-- **No peer sends its first model.** DDP and DiLoCo have one bucket, and send float32.
-- **Streaming** has two fragments, each overlapped with two steps and mixed half and half. Its
-  replicas differ at the end, so the first one is scored. torchft's quantization needs a GPU."""
+- **None of the other methods sends its initial model.** DDP and DiLoCo use a single bucket of
+  tensors, and send float32.
+- **Streaming DiLoCo** has two fragments. Each overlaps two steps, and is mixed half and half with
+  the local weights. The replicas differ at the end, so the first one is scored. torchft's
+  quantization needs a GPU."""
 
 
 def settings(method: str, lr: float, size: int, outer: int) -> str:
