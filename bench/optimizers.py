@@ -184,14 +184,15 @@ def page(rows: list[stored.Row]) -> list[str]:
         "# Optimizers",
         f"{stored.source(rows)} With {', '.join(versions)}; one seed.",
         f"**{len(rows) - len(far)} of {len(rows)} optimizers end within 15 % of their own loss "
-        f"under DDP.** A warning names {sum(map(bool, far))} of the rest. The median is "
-        f"{100 * (median(ratios) - 1):+.1f} %.",
+        f"under DDP.** thinwire warns about {sum(map(bool, far))} of the rest. The median change "
+        f"in loss is {100 * (median(ratios) - 1):+.1f} %.",
         f"Two workers train an MLP of 6,922 parameters for {STEPS} steps, with `isoloco`, a fixed "
-        f"H = 8 and a weight decay of {DECAY}. The rate is the best of {len(RATES)} for DDP, which "
-        "is computed as one process with the batches of both workers. timm's optimizers from apex "
+        f"H = 8 and a weight decay of {DECAY}. *Rate* is the best of {len(RATES)} learning rates "
+        "for DDP, which is computed as one process with the batches of both workers. The first "
+        "*thinwire* column is the change in loss relative to DDP. timm's optimizers from apex "
         "and bitsandbytes are left out.",
         f"In a second job of {BY_CLASS_STEPS} steps, each worker has five of ten classes. The "
-        "table gives the accuracy in the worst class.",
+        "*worst class* columns give the lowest accuracy of any class, under DDP and with thinwire.",
         stored.table(head, lines),
     ]
 

@@ -27,7 +27,7 @@ THINWIRE = [sys.executable, "-m", "thinwire.cli"]
 SCRIPT = Path(__file__).with_name("overhead_script.py")
 TIMEOUT = 900
 JOBS = {
-    "launches": "a `Trainer` with 448 LoRA tensors on 32 narrow layers, whose time is Python's",
+    "launches": "a `Trainer` with 448 LoRA tensors on 32 narrow layers, bound by Python overhead",
     "small": "a GPT of 0.8 M parameters in a plain loop",
     "full": "a `Trainer` with all 23 M weights of MiniLM",
 }
@@ -97,10 +97,14 @@ def page(rows: list[stored.Row]) -> list[str]:
 
     return [
         "# What local steps cost",
-        "Two copies of a script run side by side: plainly, and then joined over loopback with "
-        "`--sync updates`. The host's speed varies, so each step is measured against the processor "
-        "time of its own forward and backward pass. A ratio is that of the joined run over that of "
-        "the plain one. Figures are medians of as many pairs of runs as the commands below say.",
+        "Two copies of a script run side by side: first without thinwire (the *plain* run), and "
+        "then joined over loopback with `--sync updates`. The host's speed varies, so each step's "
+        "time is divided by the CPU time of its own forward and backward pass. Each figure is a "
+        "median over pairs of runs, whose number is given by `--pairs` in the commands below.",
+        "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
+        "The first two figures in each row are the joined run's step time divided by the plain "
+        "run's, with and without the rounds. The other cells give the joined run's figure, and "
+        "then the plain run's.",
         table(
             [
                 "a step, with rounds",
@@ -117,8 +121,12 @@ def page(rows: list[stored.Row]) -> list[str]:
                 f"{row['loss']:.2f}; {row['plain_loss']:.2f}",
             ],
         ),
-        "The first step includes the machines' meeting, and the last one the final round and the "
-        "save. The tokens are random, so the training loss shows only that no run diverges.",
+        "The first step includes connecting the machines, and the last step includes the final "
+        "round and saving the model. The tokens are random, so the training loss shows only that "
+        "no run diverges.",
+        "In the next table, *both passes* is the time of the forward and backward pass. *Waiting* "
+        "is time spent off the CPU, waiting for the other machine or for a core. *Launcher* is "
+        "the share of one core that the launcher and the listener use.",
         table(
             [
                 "both passes",
@@ -137,14 +145,12 @@ def page(rows: list[stored.Row]) -> list[str]:
                 f"{100 * row['launcher']:.1f} %",
             ],
         ),
-        "*Waiting* is time without the processor: for the other machine, or for a core. "
-        "*Launcher* is the share of a core that it and the listener take.",
-        "The same Python loop runs before every step, and shows the host's speed:",
+        "A fixed Python loop runs before every step, and its time shows how the host's speed "
+        "varies:",
         table(
             ["its quickest tenth", "its slowest tenth", "its median, joined over plain"],
             lambda row: [ms(row["quick_loop"], 2), ms(row["slow_loop"], 2), f"{row['host']:.2f}"],
         ),
-        "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),
     ]
 

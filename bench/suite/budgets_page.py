@@ -56,28 +56,29 @@ def page(rows: Sequence[stored.Row]) -> list[str]:
         '# What `H="auto"` chooses on slow links',
         stored.source(rows),
         "A link's [budget](../../docs/guides/train-on-a-slow-link.md#estimate-the-budget) "
-        "is the bits that it carries in one "
-        "step, for each trained parameter. The product's own rule chooses the schedule for each "
-        f"budget, as if a probe had found it; a round computes for {CODING:g} steps, and its "
-        f"latency is {LATENCY:g}. Two workers then train [the suite's tasks](suite.md) with that "
-        "schedule, in one process. So the losses are measured, and the times are the rule's "
-        "forecast for a link with its full rate in both directions at once; "
-        "[a real run](#a-real-run) checks one.",
+        "is the number of bits per trained parameter that it carries during one step. thinwire's "
+        "own rule chooses the schedule for each budget, as if a probe had measured that budget. "
+        f"A round's computation is assumed to take {CODING:g} steps, and its latency "
+        f"{LATENCY:g} steps. Two workers in one process then train [the suite's tasks](suite.md) "
+        "with that schedule. The losses are therefore measured, while the times are the rule's "
+        "forecast for a link that has its full rate in both directions at once. "
+        "[A real run](#a-real-run) checks one forecast.",
         "## Beside one machine alone",
-        f"One machine takes an epoch of {EPOCH} steps, and each of two takes half of them. A cell "
-        "has the held-out loss beside one machine's, for one seed; "
-        "then the time over that machine's, of which the limit is 0.5. The rule was tuned on "
-        "Pythia, the fine-tuning and the GPT, with this seed. The adapters of LoRA are so small "
-        "that they keep more entries than the slowest link carries.",
+        f"One machine trains for an epoch of {EPOCH} steps, and each of two machines takes half "
+        "of them. Each cell gives the change in held-out loss relative to one machine, for one "
+        "seed, and then the time as a fraction of one machine's, which is 0.5 at best. The rule "
+        "was tuned on Pythia, the fine-tuning and the GPT, with this seed. LoRA's adapters are so "
+        "small that compression keeps more of their elements than the slowest link can carry.",
         table(BESIDE_ONE),
         "These are Pythia's schedules, as (first round, H, overlap, sparsity):",
         stored.table(["budget", "schedule"], schedules),
         "## Beside DDP",
-        "The suite's other small tasks, with DDP's steps and batch. The time is over that of the "
-        "steps alone. Their tensors are so small that they keep more entries than a slow link "
-        "carries, so rounds are longer than a large model's, and the workers wait. The linear "
-        "models reach their optimum within a few dozen steps, at a constant rate, and long "
-        "overlapped rounds make them swing around it. A real run of so small a model keeps H "
-        "within 8, since it waits only for latency; a large one of their kind would not.",
+        "These are the suite's other small tasks, with DDP's steps and batch size. The loss is "
+        "relative to DDP's, and the time is relative to the steps without any exchange. The "
+        "tensors are so small that compression keeps more elements than a slow link can carry, so "
+        "rounds are longer than for a large model, and the workers wait. The linear models reach "
+        "their optimum within a few dozen steps at a constant learning rate, and long overlapped "
+        "rounds make them oscillate around it. A real run of such a small model keeps H at 8 or "
+        "less, since it waits only for latency. A large model of the same kind would not.",
         table({name: title for name, title in TASKS.items() if name not in BESIDE_ONE}),
     ]

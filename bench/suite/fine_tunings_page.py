@@ -98,33 +98,36 @@ def page(rows: Rows) -> list[str]:
         "# Fine-tunings beside one machine",
         stored.source(rows),
         "Two or four workers in one process train [these recipes](../suite/fine_tuning_jobs.py) "
-        "with one machine's steps and learning rate, and share each of its batches. They have the "
-        'schedule that `H="auto"` chooses at [a budget](budgets.md). A job\'s first line has one '
-        "machine's own figures. The others are ratios to those, and for the accuracy a difference "
-        "in points: the mean of the seeds, with the lowest and the highest.",
+        "with local steps. They use one machine's number of steps and learning rate, and split "
+        'each of its batches. Their schedule is the one that `H="auto"` chooses for '
+        '[a link budget](budgets.md): "2 at 0.1" means two machines at a budget of 0.1. '
+        "Each job's first row gives the figures of one machine. The other rows give ratios to "
+        "those figures, except for accuracy, which is a difference in points. Each cell is the "
+        "mean of the seeds, with their range in parentheses.",
         stored.table(["job", "machines and budget", "seeds", *SCORES.values()], lines),
-        "- **Forgetting** is the rise of the loss on WikiText-2. For the ResNet it is the KL "
-        "divergence from its first predictions of ImageNet's classes.\n"
-        "- **The distance** is the norm of the trained weights' change. It includes what "
-        "orthogonalization adds beside the optimizer's own direction.\n"
+        "- **Forgetting** is the increase in loss on WikiText-2. For the ResNet it is the KL "
+        "divergence from its initial predictions of ImageNet's classes.\n"
+        "- **Distance moved** is the norm of the change in the trained weights. It includes what "
+        "orthogonalization adds outside the optimizer's own direction.\n"
         "- **GRPO's loss** is 1 minus its mean reward.\n"
-        "- **On CPUs** means a fast link, and rounds that compute for as long as two steps, so "
-        "that H rises to 16.\n"
-        "- **Jobs with a star** ran with seed 0 while the method was chosen.\n"
+        "- **On CPUs** means a fast link, and rounds whose computation takes as long as two "
+        "steps, so that H rises to 16.\n"
+        "- **Jobs with a star** were used to choose the method, with seed 0.\n"
         f"- **Warnings** in these runs: {', '.join(warned) or 'none'}.",
         "## Special cases",
-        "A rule for some optimizers, or for some numbers of workers, stays in the method only if "
-        "three seeds show its gain on [a real job](../suite/special_case_jobs.py). Each cell has "
-        "the mean with the part, and then "
-        "[without it](../../docs/concepts/local-steps.md#ablations). `--special-cases` runs these.",
+        "Some parts of the method apply only to certain optimizers or numbers of workers. Such a "
+        "part is kept only if three seeds show its benefit on "
+        "[a real job](../suite/special_case_jobs.py). Each cell gives the mean with the part, and "
+        "then the mean [without it](../../docs/concepts/local-steps.md#ablations). "
+        "`--special-cases` runs these jobs.",
         stored.table(
             ["part", "job", "machines and budget", "seeds", *SCORES.values()],
             [_special_line(case, rows) for case in SPECIAL_CASES],
         ),
         "With Adam's outer step size, SGD reaches a lower loss, as it would at a higher learning "
-        "rate. But it then moves further than the recipe asks, and forgets more. With the "
-        "plain mean, Prodigy forgets less, but ends at a higher loss, above all from scratch. "
-        "With eight workers, the drift correction takes its second rule, which sends gradients.",
+        "rate. But it then moves further than the recipe intends, and forgets more. With the "
+        "plain mean, Prodigy forgets less, but ends at a higher loss, especially from scratch. "
+        "With eight workers, the drift correction uses its second rule, which sends gradients.",
         "Banking77 is by Casanueva and others, GSM8K by Cobbe and others, WikiText-2 by Merity and "
         "others, and CIFAR-10 by Krizhevsky, Nair and Hinton. The preference pairs are "
         "model-written, from Sebastian Raschka's LLMs-from-scratch.",

@@ -113,20 +113,22 @@ def page(rows: Rows) -> list[str]:
     return [
         "# Other jobs, batch sizes and heuristics",
         stored.source(rows),
-        "[These jobs](../suite/jobs.py) are scripts for one machine, with under 35,000 parameters "
-        "and mostly 640 to 1,280 steps. Four workers share their epochs in one process, with the "
+        "[These jobs](../suite/jobs.py) are single-machine scripts, with under 35,000 parameters "
+        "and mostly 640 to 1,280 steps. Four workers in one process share each epoch, with the "
         f'schedule that `H="auto"` chooses at [a budget](budgets.md) of {BUDGET} for one update. '
-        "A cell is a ratio of held-out losses: the geometric mean of three seeds, with the lowest "
-        "and the highest. A cell without a range has one seed. Jobs with a star served to tune the "
-        f"method, mostly with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}. "
-        "The real command [warns of precise regressions]"
+        "Each cell is a ratio of held-out losses: the geometric mean of three seeds, with their "
+        "range in parentheses. A cell without a range is from one seed. Jobs with a star were used "
+        "to tune the method, mostly with other seeds. "
+        f"Warnings in these runs: {', '.join(warned) or 'none'}. "
+        "`thinwire run` itself [warns about high-precision regressions]"
         "(../../docs/concepts/local-steps.md#where-local-steps-fall-behind)"
-        ". It warns of a run of under 64 steps only if the machines shard the data.",
+        ". It warns about a run of under 64 steps only if the machines shard the data.",
         "## The batch size",
-        "With a quarter of the batch, as with split steps, each machine takes as many steps as "
-        "one alone. With the "
-        "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
-        "The long job runs only with its own.",
+        "In the first two columns, each machine uses a quarter of the script's batch, as with "
+        "split steps, and takes as many steps as a single machine. In the last two, each uses the "
+        "script's full batch, and takes a quarter of the steps. thinwire's loss is divided by one "
+        "machine's, and by DDP's with the same batch size as thinwire. "
+        "The long regression runs only with the script's batch.",
         stored.table(
             [
                 "job",
@@ -137,12 +139,14 @@ def page(rows: Rows) -> list[str]:
             ],
             [[title.replace("*", r"\*"), *_of_batch(rows, job)] for job, title in JOBS.items()],
         ),
-        "Three seeds are few for the experts and the LSTM, whose losses vary severalfold with the "
-        "seed, also on one machine.",
+        "Three seeds are few for the mixture of experts and the LSTM, whose losses vary "
+        "severalfold with the seed, even on one machine.",
         "## Non-IID data",
-        "[Small classifiers](../suite/non_iid_jobs.py) with a quarter of the batch, over one "
-        "machine that has all data. Each machine has two to four classes, or draws its shares of "
-        "them from a Dirichlet distribution with a concentration of 0.3. MNIST is by LeCun, Cortes "
+        "[Small classifiers](../suite/non_iid_jobs.py) train with a quarter of the batch on each "
+        "machine. Each cell is their loss divided by the loss of one machine that has all the "
+        "data, with or without the drift correction. Each machine has either two to four classes, "
+        "or class proportions drawn "
+        "from a Dirichlet distribution with a concentration of 0.3. MNIST is by LeCun, Cortes "
         "and Burges, and CIFAR-10 by Krizhevsky, Nair and Hinton.",
         stored.table(
             ["data", "by class", "without the correction", "Dirichlet", "without the correction"],
@@ -152,14 +156,14 @@ def page(rows: Rows) -> list[str]:
             ],
         ),
         "## Each heuristic switched off",
-        "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
-        "the script's batch, and the non-IID ones a quarter. The boost increases the outer step "
-        "size, and the brake reduces it.",
+        "Each cell is the loss without one heuristic, divided by the loss with all of them, for "
+        "one seed. The non-IID jobs use a quarter of the script's batch, and the others use all "
+        "of it. The boost increases the outer step size, and the brake reduces it.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
         "## A bolder rule",
-        "The default of releases up to 0.2.20261231 suits three of these jobs better. Each row "
-        "switches on [one of its differences](../suite/earlier_rule.py). A cell has the loss over "
-        "one machine's, with a quarter of the batch.",
+        "A more aggressive rule for the outer step suits three of these jobs better. Each row "
+        "switches on [one of its differences](../suite/earlier_rule.py) from the default. Each "
+        "cell is the loss divided by one machine's, with a quarter of the batch.",
         stored.table(
             ["difference", "GAN", "mixture of experts", "SIREN"],
             [
@@ -167,8 +171,8 @@ def page(rows: Rows) -> list[str]:
                 *([text, *_over_alone(rows, "earlier", each)] for each, text in EARLIER.items()),
             ],
         ),
-        "The orthogonalization accounts for most, and the lookahead for much of the rest. "
+        "The change to orthogonalization accounts for most of the gain, and the longer lookahead "
+        "for much of the rest. "
         "[The manual](../../docs/concepts/local-steps.md#where-local-steps-fall-behind) "
-        "says why the "
-        "default does without them.",
+        "explains why the default does not use them.",
     ]

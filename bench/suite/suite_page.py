@@ -23,17 +23,19 @@ TASKS = {
     "unlike-all": "all data by class",
 }
 ABOUT = """\
-Each task keeps the settings that it has under DDP: the learning rate, its schedule, and the batch
-of all workers together. Figures are the held-out loss against DDP's with the same seed.
-There is one seed, so a percent or two means little.
+Each task keeps the settings that it has under DDP: the learning rate, its schedule, and the global
+batch size. Each percentage is the change in held-out loss relative to DDP with the same seed.
+There is one seed, so a difference of a percent or two means little.
 The method was tuned on most of these tasks, with other seeds.
 
-- **GPT:** 117,376 parameters learn Python's standard library as bytes, in 800 steps of 32 windows.
-- **Fine-tuning and LoRA:** that GPT, pretrained on code, learns English prose in 200 steps.
-- **Pythia-14m,** which EleutherAI has pretrained, learns Python's documentation in 128 steps.
-- **The tasks after it keep a constant rate.** Except for the GPT they have made-up data, 2,080 to
-  10,408 parameters, and 400 or 800 steps: regressions, ratings, and a classifier of 16 classes.
-  Its data are sharded by class, so each of 16 workers has about one."""
+- **GPT:** a model of 117,376 parameters trains on the bytes of Python's standard library, for 800
+  steps of 32 windows.
+- **Fine-tuning and LoRA:** that GPT, pretrained on code, trains on English prose for 200 steps.
+- **Pythia-14m,** pretrained by EleutherAI, trains on Python's documentation for 128 steps.
+- **The remaining tasks use a constant learning rate.** Except for the GPT, they have synthetic
+  data, 2,080 to 10,408 parameters, and 400 or 800 steps. They are regressions, rating prediction,
+  and a classifier of 16 classes. The classifier's data are sharded by class, so each of 16 workers
+  has about one class."""
 DEFAULT_RUNS = ((2, 0), (4, 0), (4, 8), (16, 8))
 """The workers, and the steps of overlap."""
 COSTLY = ("gpt-muon", "gpt-constant", "pythia")
@@ -89,14 +91,16 @@ def page(rows: Sequence[Row]) -> list[str]:
         source(rows),
         ABOUT,
         "## Beside DDP",
-        "All but the last column have the default, `isoloco`. H is 8, and an overlapped round is "
-        "applied 8 steps after it began. Empty cells were not measured.",
+        "The last column uses `qsparse_local_sgd`, and the others use the default, `isoloco`. A "
+        "round has H = 8 local steps, and an overlapped round is applied 8 steps after it began. "
+        "Empty cells were not measured.",
         by_workers(rows),
         f"The default's busiest link carries {min(fewer):.0f} to {max(fewer):.0f} times fewer "
         "bytes than DDP's. "
-        f"{sum(alarms)} of its {len(alarms)} runs set off the warning of divergence.",
+        f"{sum(alarms)} of its {len(alarms)} runs triggered the divergence warning.",
         "## Longer and later rounds",
-        '`isoloco` with 4 workers. The delay is H + overlap; in runs of this length `H="auto"` '
-        "goes beyond H = 8 only [on a slow link](budgets.md), or if rounds compute for long.",
+        "These runs use `isoloco` with 4 workers. The delay is H + overlap, in steps. In runs of "
+        'this length, `H="auto"` goes beyond H = 8 only [on a slow link](budgets.md), or if a '
+        "round's computation is slow.",
         by_stage(rows),
     ]
