@@ -54,7 +54,7 @@ Two copies of AdamW clip and apply the same random gradients, but round differen
 weights are never resynchronized. Each cell is the distance between their weights, as a fraction of
 the distance that the weights have moved."""
 NOTES_ON_BANKING = """\
-A 4-bit gradient takes 12 MB. Only about half of it is sent, because the embedding's rows are zero
+A 4-bit gradient is 12 MB. Only about half of it is sent, because the embedding's rows are zero
 for words that occur in no recent batch. Each step waits for about 65 ms of compression, and for the
 machine whose share of the batch has the longest text. Both machines run the full optimizer step.
 Under DDP the `Trainer` multiplies this model's loss by the number of ranks, so compare that row by

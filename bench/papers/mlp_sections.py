@@ -30,34 +30,35 @@ from bench.stored import Row, find, source, table
 CLAIMED_SPEEDUP = 18.6
 NOT_REACHED = "not reached"
 TASK = f"""\
-[An MLP](../papers/task.py) of {PARAMETERS:,} parameters learns MNIST, which is by LeCun, Cortes and
-Burges, with plain SGD on IID shards. The target is a cross-entropy of {TARGET} on {SCORED:,} test
-images. Each setting has its own constant learning rate: the best among powers of two, on a seed
-that is not reported. Here {USUAL_WORKERS} workers take {CURVE_BATCH} images each, with one seed.
-The runs are short, and [another seed can move their steps by a
+[An MLP](../papers/task.py) of {PARAMETERS:,} parameters trains on MNIST, which is by LeCun, Cortes
+and Burges, with plain SGD on IID shards. The target is a cross-entropy of {TARGET} on {SCORED:,}
+test images. Each setting has its own constant learning rate: the best among powers of two, tuned on
+a separate seed. Here {USUAL_WORKERS} workers take {CURVE_BATCH} images each per step, with one
+seed. The runs are short, and [another seed can change their step counts by a
 quarter](#steps-against-workers-and-against-h)."""
 METHODS = """\
-- **Bits** are those of real frames on the busiest link, until the loss first crosses the target.
-- **DDP and local SGD** send float32 round a ring. Here DDP is local SGD with H = 1.
+- **Bits** are counted in real frames on the busiest link, until the loss first reaches the target.
+- **DDP and local SGD** send float32 around a ring. Here DDP is local SGD with H = 1.
 - **QPRSGD** sends 8 bits, and its ring quantizes at every hop. **QSGD** is that ring with H = 1.
   Gossip runs on a ring graph, and the mean of its workers' models is scored.
 - **TopK-SGD and SignTopK** keep 1 % of each tensor, and send it to all other workers."""
 TIME = f"""\
-The same runs, with torch's DDP, on {USUAL_WORKERS} hosts with a round trip of {1e3 * TRIP:g} ms.
-The hosts are network namespaces that share one machine's cores. A cell has the seconds from the
-first step to the target in one whole run, and the speed-up over DDP. A link queues 100 ms and
-drops the rest, so runs take longer than their bits alone would."""
+The same runs are timed on {USUAL_WORKERS} hosts with a round trip of {1e3 * TRIP:g} ms, and the
+baseline is torch's DDP. The hosts are network namespaces that share one machine's cores. Each cell
+gives the seconds from the first step to the target in one run, and the speedup over DDP. A link
+queues 100 ms of traffic and drops the rest, so runs take longer than their bit counts suggest."""
 NOT_TIMED = """\
 No timed run is stored. `python -m bench.repeat bandwidth --data DIR` times the same runs over a
 range of bandwidths, and draws their loss against time here."""
 SCALING = f"""\
-The same task, with {SCALING_BATCH} images for each worker in a step. A cell has the steps that each
-worker takes to the target: the mean of three seeds, with the lowest and the highest. A run is given
-up after {MAX_STEPS:,} steps."""
+This is the same task, with {SCALING_BATCH} images per worker and step. Each cell is the number of
+steps that each worker takes to reach the target: the mean of three seeds, with their range in
+parentheses. A run is stopped after {MAX_STEPS:,} steps."""
 SCALING_NOTES = """\
-QPRSGD needs about the steps of exact local SGD, so its quantization is not what keeps the speed-up
-below linear. SignTopK sends 1 % of the entries in a round however long that is, so it gains less
-from a large H. Steps are interpolated between two scores, which lie 10 steps or one round apart."""
+QPRSGD needs about as many steps as uncompressed local SGD, so quantization is not what keeps the
+speedup below linear. SignTopK sends 1 % of the elements per round, however long the round is, so it
+gains less from a large H. Step counts are interpolated between two evaluations, which are 10 steps
+or one round apart."""
 
 
 def bits(rows: Sequence[Row]) -> list[str]:
@@ -72,7 +73,7 @@ def bits(rows: Sequence[Row]) -> list[str]:
         lines.append([label(method, H), f"{row['lr']:g}", *cells])
     picture = "![Test loss against the bits on the busiest link, for each method](papers-bits.png)"
     head = ["method", "learning rate", "steps", "Mbit", "fewer than DDP"]
-    return ["## Loss against bits", TASK, picture, table(head, lines), source(own), METHODS]
+    return ["## Loss against bits", TASK, METHODS, picture, table(head, lines), source(own)]
 
 
 def seconds(rows: Sequence[Row], method: str, H: int) -> dict[float, float]:
@@ -142,10 +143,10 @@ def scaling(rows: Sequence[Row]) -> list[str]:
         "## Steps against workers and against H",
         SCALING,
         "![Steps to the target against the number of workers, and against H](papers-scaling.png)",
-        f"With H = {USUAL_H}, a linear speed-up would halve the steps from each row to the next:",
+        f"With H = {USUAL_H}, a linear speedup would halve the steps from each row to the next:",
         _steps_table(rows, "workers", {N: (N, USUAL_H) for N in WORKER_COUNTS}),
-        f"With {USUAL_WORKERS} workers, a linear speed-up in H would keep the steps constant, so "
-        "that the rounds fall as 1 / H:",
+        f"With {USUAL_WORKERS} workers, a linear speedup in H would keep the steps constant, so "
+        "that the number of rounds falls as 1 / H:",
         _steps_table(rows, "H", {H: (USUAL_WORKERS, H) for H in INTERVALS}),
         source(find(rows, kind="scaling")),
         SCALING_NOTES,

@@ -46,7 +46,7 @@ METHODS = {
 ABOUT = """\
 thinwire implements [Qsparse-local-SGD](https://arxiv.org/abs/1906.02367), by Basu, Data, Karakus
 and Diggavi, and [QPRSGD](https://arxiv.org/abs/2004.09125), by Wu and others. In both, each worker
-takes H steps alone, and then sends the compressed change of its weights: that is a *round*.
+takes H local steps, and then sends the compressed change in its weights. This is called a *round*.
 The commands below run in a clone, after `pip install .`, and need no dataset."""
 SRC = "../../src/thinwire/algorithm"
 
@@ -57,7 +57,7 @@ def _files(*names: str) -> str:
 
 CODE_HEAD = ("in the paper", "in thinwire", "file")
 QSPARSE_TEXT = """\
-A worker sends the largest entries of its update, quantized, and adds the rest to its next update.
+A worker sends the largest elements of its update, quantized, and adds the rest to its next update.
 
 ```sh
 thinwire run --preset qsparse_local_sgd torchrun --nproc-per-node 2 examples/ddp.py
@@ -83,9 +83,9 @@ QSPARSE_CODE = (
     ("SignTopK", "`--set density=0.01`", _files("compress/sign")),
 )
 QSPARSE_NOTES = """\
-Unlike the paper, the preset has no master, and its first rounds send more entries.
-[The equations](../../docs/concepts/local-steps.md#one-round-of-qsparse-local-sgd)
-stand beside the code's,
+Unlike the paper, the preset has no master, and its first rounds send more elements.
+The manual maps [the paper's
+equations](../../docs/concepts/local-steps.md#one-round-of-qsparse-local-sgd) to the code,
 and [an example](../../examples/qsparse_local_sgd.py) runs both forms in Python."""
 QPRSGD_TEXT = """\
 Workers average quantized updates without a server, over a ring or by gossip. That much is in its
@@ -107,11 +107,11 @@ owner]({SRC}/exchange/two_phase.py): the same bytes, with fewer quantizations.
 [An example](../../examples/qprsgd.py) runs ring and gossip in Python.
 
 [Synchronous steps](../../docs/concepts/synchronous-steps.md#three-or-more-machines)
-and the DDP hook take this
-paper's idea: a quantized all-reduce without a server, with the bytes of its ring. They differ in
-three ways. They exchange gradients in every step, instead of updates after local steps. They round
-twice, instead of at each hop. And their quantizer is biased, with error feedback for both
-roundings. [A scale model](lan.md) measures them on up to 16 machines."""
+and the DDP hook use this paper's idea: a quantized all-reduce without a server, which sends as many
+bytes as the paper's ring. They differ in three ways. They exchange gradients in every step, instead
+of updates after local steps. They quantize twice, instead of at each hop. And their quantizer is
+biased, with error feedback for both quantizations. [A scale model](lan.md) measures them on up to
+16 machines."""
 MODES = """\
 | preset | [DDP mode](../../docs/guides/run-on-a-cluster.md), \
 and `tw.LocalSGD` on a process group | join mode |
@@ -123,48 +123,50 @@ and `tw.LocalSGD` on a process group | join mode |
 
 In join mode each machine reads all updates from one store, so there is no master and no ring."""
 SECOND_HAND = """\
-**We know the papers' figures only from their abstracts and from public accounts of them,** and
-Qsparse's settings also from its authors' code. "Not quite" means that we reach at least two thirds
-of a claim."""
+**We know the papers' figures only from their abstracts and from public accounts of them.** Our
+knowledge of Qsparse's settings also comes from its authors' code. "Not quite" means that we reach
+at least two thirds of a claimed figure."""
 DIFFERENCES = f"""\
 - **Qsparse-local-SGD** trained ResNet-50 on ImageNet, as we recall with 8 workers. Its authors'
-  code keeps up to 1,000 entries of each tensor, which is 0.4 % of that model. Ours is
-  the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
-  kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
-  bytes of real frames. The ratios depend on the target, and ours, {TARGET:g} %, is not theirs.
-- **On MNIST** the setting is the paper's as we recall it: softmax regression, 15 workers, 40
-  entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
-  step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
-- **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits. With the
-  preset's H = 5 that is a 20th of DDP's bytes, which bounds the speed-up at about 20.
-  Its communication is that on CIFAR-10; its time and its scaling are those of the MLP below.
-  The claim over local SGD is that of its first version.
-- **A linear speed-up** is a claim about the rate of convergence, where the noise of the gradients
-  dominates. Steps to one target on one task show how far it carries, and cannot refute it."""
+  code keeps up to 1,000 elements of each tensor, which is 0.4 % of that model. Our figure is from
+  the row "Qsparse, SignTopK" below: a model 360 times smaller, trained for {EPOCHS} epochs, that
+  keeps 1 % of the elements, as our TopK-SGD does. Both figures count the uplink. The paper
+  calculates its bits, and we count the bytes of real frames. The ratios depend on the target
+  accuracy, and our target of {TARGET:g} % differs from the paper's.
+- **On MNIST** we use the paper's setting as we recall it: softmax regression, 15 workers, 40
+  elements, H = 8. Bits are counted as in the paper, and averaged over five seeds. All methods share
+  one step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
+- **QPRSGD's** models, bit widths and bandwidths are not known to us. We send 8 bits per element.
+  With the preset's H = 5 that is a 20th of DDP's bytes, which limits the speedup to about 20.
+  We measure its communication on CIFAR-10, and its time and scaling on the MLP below.
+  The claim about local SGD is from the paper's first version.
+- **A linear speedup** is a claim about the rate of convergence when gradient noise dominates.
+  The steps to one target on one task show how far it holds there, but cannot refute it."""
 CIFAR = f"""\
-[recipes/cifar10](../../recipes/cifar10/train.py) is a script for DDP. It trains a ResNet of 70,378
-parameters for {EPOCHS} epochs, with {WORKERS} workers and {BATCH} images a step in all. The images
-are the work of Alex Krizhevsky, Vinod Nair and Geoffrey Hinton; ours were JPEG files, so compare
-with the first row and not with published accuracies.
+[recipes/cifar10](../../recipes/cifar10/train.py) is a DDP script. It trains a ResNet of 70,378
+parameters for {EPOCHS} epochs, with {WORKERS} workers and a global batch of {BATCH} images. The
+images are the work of Alex Krizhevsky, Vinod Nair and Geoffrey Hinton. Our copies were JPEG files,
+so compare accuracies with the DDP row, and not with published figures.
 
-- **Learning rate:** each method's best among powers of two, in runs of {SHORT} epochs that are
-  scored on held-out training images. Such short runs can favour too high a rate, so DDP alone also
-  has a whole run at half of it, and its better one counts.
-  All else is the preset's own. The rows "Qsparse" and
-  "Qsparse, asynchronous" have today's compressor, and SignTopK is the paper's.
-- **Its authors' settings** are those of [their code](https://github.com/karakusc/horovod), on the
-  branch `qsparselocal`: the signs of up to 1,000 entries of each tensor, H = 8, and a residual that
-  is cleared when the learning rate drops. In this small model that keeps 7 % of the entries.
-  Our rate falls evenly, so only the last rounds clear the residual.
-- **Synchronous steps** run through [the hook for DDP](../../docs/python/ddp-hook.md),
-  which has join mode's
-  compression. Each rank sends its gradient to all others, and their bytes are calculated.
-- **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so
-  a point means little. In gossip it is rank 0's own model, not the mean of all.
-- **Link** is the bytes on rank 0's link until the test accuracy first reaches {TARGET:g} %, between
-  two epochs' scores. Local SGD, TopK-SGD and the asynchronous method go through a master, which is
-  rank 0. DDP's bytes are those of a ring all-reduce, calculated.
-- **Uplink** is the papers' figure: a worker's own updates, each counted once."""
+- **Learning rate** is each method's best among powers of two, in runs of {SHORT} epochs that are
+  scored on held-out training images. Such short runs can favour too high a rate, so DDP, and only
+  DDP, also has a full run at half that rate, and its better run counts.
+  All other settings are the preset's defaults. The rows "Qsparse" and "Qsparse, asynchronous" use
+  thinwire's compressor, and SignTopK is the paper's.
+- **Its authors' settings** come from [their code](https://github.com/karakusc/horovod), on the
+  branch `qsparselocal`: the signs of up to 1,000 elements of each tensor, H = 8, and a residual
+  that is cleared when the learning rate drops. In this small model that keeps 7 % of the elements.
+  Our learning rate falls evenly, so only the last rounds clear the residual.
+- **Synchronous steps** run through [the DDP hook](../../docs/python/ddp-hook.md), which uses the
+  same compression as join mode. Each rank sends its gradient to all others, and the bytes are
+  calculated.
+- **Accuracy** is the test accuracy of the model that rank 0 saves. There is one seed, so a
+  difference of one point means little. In gossip it is rank 0's own model, not the mean model.
+- **Link** is the traffic on rank 0's link until the test accuracy first reaches {TARGET:g} %,
+  interpolated between two epochs. Local SGD, TopK-SGD and the asynchronous method go through a
+  master, which is rank 0. DDP's bytes are calculated for a ring all-reduce.
+- **Uplink** is what the papers report: a worker's own updates, each counted once.
+- **Fewer** says how many times fewer bytes a method needs than DDP."""
 
 
 def to_target(row: Row) -> tuple[float, float]:
@@ -300,7 +302,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         *mlp_sections.time(rows),
         *mlp_sections.scaling(rows),
         "## CIFAR-10",
+        CIFAR,
         cifar(rows),
         source([row for row in rows if "epochs" in row]),
-        CIFAR,
     ]
