@@ -115,7 +115,7 @@ class Result(NamedTuple):
         return [self.method, str(self.runs), *times, self.traffic, f"{self.loss:.3f}"]
 
 
-HEAD = ["", "runs", "seconds", "speed-up", "traffic", "held-out loss"]
+HEAD = ["", "runs", "seconds", "speedup", "traffic", "held-out loss"]
 
 
 def lora_results(rows: Sequence[Row]) -> list[Result]:

@@ -90,13 +90,13 @@ def _line(rows: Sequence[Row], method: str) -> list[str]:
 
 def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
     rows = find(rows, job=job)
-    head = ["", "runs", "seconds", "speed-up", "traffic", "held-out loss", "over one machine's"]
+    head = ["", "runs", "seconds", "speedup", "traffic", "held-out loss", "over one machine's"]
     lines = [_line(rows, method) for method in METHODS[job] if find(rows, method=method)]
     return [table([*head, last], lines), source(rows)]
 
 
 def _table_of_times(rows: Sequence[Row]) -> str:
-    """Returns the other spans of runs with evaluations, each with its speed-up."""
+    """Returns the other spans of runs with evaluations, each with its speedup."""
     spans: dict[str, Callable[[Row], float]] = {
         "from the command to its exit": lambda run: run["until_exit"],
         "the evaluations": lambda run: run["evaluating"],

@@ -1,4 +1,4 @@
-"""The speed-up of a second GPU machine, by join mode's own protocol in virtual time.
+"""The speedup of a second GPU machine, by join mode's own protocol in virtual time.
 
 python -m bench.headline.to_scale
 """
@@ -23,7 +23,7 @@ ADAPTERS = {135e6: 4.9e6, 1e9: 11e6, 7e9: 40e6}
 
 
 def simulate(trained: float, step: float, mbit: float) -> stored.Row:
-    """Returns the speed-up of two machines that each take half of one machine's batch."""
+    """Returns the speedup of two machines that each take half of one machine's batch."""
     # That job's tensors are tiny, so its costs are the host's, which a GPU does not shorten.
     (host,) = stored.find(stored.rows_of("overhead"), job="launches")
     coding = CODING_ON_GPU * trained + host["round_cost"]

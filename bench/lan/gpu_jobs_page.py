@@ -60,7 +60,7 @@ Each method's overhead on the host counts in full. Four machines share two cores
 made twice as long and their links half as fast, as if each had its own core. QLoRA's steps are
 shortened to a quarter, so its host overhead counts fourfold. These runs last about a minute, which
 is less than the ten minutes that a run waits before it switches from slow synchronous steps to
-local steps.
+local steps. So a row has local steps only if the run chose them at its start.
 
 The small model has only half a million parameters. With low-rank gradients (below 2 bits), it
 therefore also sleeps for as long as the real job's matrix products would take,
@@ -87,7 +87,8 @@ def speedup(rows: Sequence[Row], **wanted: object) -> str:
 
 def kind_of_steps(rows: Sequence[Row]) -> str:
     bits = sorted({each for row in rows for each in row["bits"]})
-    return f"synchronous, {' and '.join(map(str, bits))} bits" if bits else "local"
+    unit = "bit" if bits == [1] else "bits"
+    return f"synchronous, {' and '.join(map(str, bits))} {unit}" if bits else "local"
 
 
 def _lines(rows: Sequence[Row], job: str) -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""The page and the picture of the speed-up over the number of machines."""
+"""The page and the picture of the speedup over the number of machines."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _line(rows: Sequence[Row]) -> list[str]:
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     groups = (find(rows, machines=N, way=way) for N in SLOWDOWNS for way in WAYS)
-    head = "machines", "method", "speed-up", "link", "learned", "steps", "runs"
+    head = "machines", "method", "speedup", "link", "learned", "steps", "runs"
     return [
         "# Many machines on a LAN",
         ABOUT,
@@ -85,7 +85,7 @@ def page(rows: Sequence[Row]) -> list[str]:
 
 
 def draw(rows: Sequence[Row], file: Path) -> None:
-    """Draws the speed-up over the number of machines."""
+    """Draws the speedup over the number of machines."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8, 4.6), dpi=110, layout="constrained")
@@ -97,7 +97,7 @@ def draw(rows: Sequence[Row], file: Path) -> None:
         gains = [median(row["speedup"] for row in own) for own in found.values()]
         if way.color:
             axes.plot([1, *found], [1, *gains], "o-", color=way.color, label=way.label)
-    axes.set(xlabel="machines", ylabel="speed-up over one machine", xticks=every, ylim=(0, None))
+    axes.set(xlabel="machines", ylabel="speedup over one machine", xticks=every, ylim=(0, None))
     axes.legend(frameon=False)
     axes.spines[["top", "right"]].set_visible(False)
     figure.suptitle("LoRA over 1 Gbit/s Ethernet: a scale model", weight="bold")

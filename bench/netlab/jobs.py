@@ -96,13 +96,13 @@ def warnings_in(log: str) -> list[str]:
 
 
 def forecasts_in(log: str) -> list[float]:
-    """Returns the speed-ups that thinwire's log has forecast."""
+    """Returns the speedups that thinwire's log has forecast."""
     found = re.findall(r"forecast.*?([\d.]+)(?: times as fast|x\))", log)
     return [float(each) for each in found]
 
 
 def speedups_in(log: str) -> list[float]:
-    """Returns the speed-ups that thinwire's log has reported at its end."""
+    """Returns the speedups that thinwire's log has reported at its end."""
     return [float(each) for each in re.findall(r"and was ([\d.]+) times as fast", log)]
 
 

@@ -83,14 +83,14 @@ def seconds(rows: Sequence[Row], method: str, H: int) -> dict[float, float]:
 
 
 def speedups(rows: Sequence[Row], method: str, H: int) -> dict[float, float]:
-    """Returns a method's speed-up over DDP by bandwidth, the lowest bandwidth first."""
+    """Returns a method's speedup over DDP by bandwidth, the lowest bandwidth first."""
     ddp = seconds(rows, DDP, 1)
     own = seconds(rows, method, H)
     return {mbit: ddp[mbit] / own[mbit] for mbit in sorted(own.keys() & ddp.keys())}
 
 
 def verdict(found: dict[float, float]) -> str:
-    """Returns at which bandwidths these speed-ups reach the paper's."""
+    """Returns at which bandwidths these speedups reach the paper's."""
     if not found:
         return "did not reach the target."
     reached = [f"{mbit:g}" for mbit in found if found[mbit] >= CLAIMED_SPEEDUP]

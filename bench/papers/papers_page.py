@@ -244,9 +244,9 @@ def _scaling_claims(rows: Sequence[Row]) -> Iterator[Claim]:
     for method in (RING, GOSSIP):
         fewer = steps(method, 1, USUAL_H) / steps(method, N, USUAL_H)
         ours = f"{fewer:.1f}x fewer steps with {N} workers"
-        yield method, "speed-up in the workers", "linear", ours, fewer / N
+        yield method, "speedup in the workers", "linear", ours, fewer / N
         fewer = H * steps(method, USUAL_WORKERS, 1) / steps(method, USUAL_WORKERS, H)
-        yield "", "speed-up in H", "linear", f"{fewer:.0f}x fewer rounds with H = {H}", fewer / H
+        yield "", "speedup in H", "linear", f"{fewer:.0f}x fewer rounds with H = {H}", fewer / H
 
 
 def claims(rows: Sequence[Row]) -> str:

@@ -72,7 +72,7 @@ def _losses(rows: Sequence[Row], unit: str, factor: float) -> Figure:
 
 
 def _steps(axes: Axes, rows: Sequence[Row], cells: dict[int, tuple[int, int]], slope: int) -> None:
-    """Draws the steps at each value of an axis, and a linear speed-up, which has this slope."""
+    """Draws the steps at each value of an axis, and a linear speedup, which has this slope."""
     values = list(cells)
     for method in SCALED:
         steps = [steps_of(rows, method, N, H) or [math.nan] for N, H in cells.values()]
@@ -82,7 +82,7 @@ def _steps(axes: Axes, rows: Sequence[Row], cells: dict[int, tuple[int, int]], s
             values, [*map(min, steps)], [*map(max, steps)], color=colour, alpha=0.12, linewidth=0
         )
     first = fmean(steps_of(rows, settings.LOCAL, *cells[1]))
-    axes.plot(values, [first * value**slope for value in values], "k:", label="linear speed-up")
+    axes.plot(values, [first * value**slope for value in values], "k:", label="linear speedup")
     axes.set_xscale("log")
     axes.set_xticks(values, map(str, values))
     axes.set_xticks([], minor=True)

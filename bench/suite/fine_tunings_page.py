@@ -97,7 +97,7 @@ def page(rows: Rows) -> list[str]:
     return [
         "# Fine-tunings beside one machine",
         stored.source(rows),
-        "Two or four workers in one process train [these recipes](../suite/fine_tuning_jobs.py) "
+        "Two to eight workers in one process train [these recipes](../suite/fine_tuning_jobs.py) "
         "with local steps. They use one machine's number of steps and learning rate, and split "
         'each of its batches. Their schedule is the one that `H="auto"` chooses for '
         '[a link budget](budgets.md): "2 at 0.1" means two machines at a budget of 0.1. '

@@ -1,4 +1,4 @@
-"""What a run reports as its speed-up, and the whole steps against which it is measured."""
+"""What a run reports as its speedup, and the whole steps against which it is measured."""
 
 import pytest
 
