@@ -166,7 +166,7 @@ def added(p: float) -> float:
 def masks_on_host(C: tw.Compressor) -> tuple[float, float]:
     """Returns the seconds in which the host writes, and reads, the places of D entries."""
     n = 2_000_000
-    ((part,),) = slices.slices_of(C, Spans.of(n), None, 1)
+    ((part,),) = slices.plan_slices(C, Spans.of(n), None, 1)
     if not part.is_dense or part.layout.kept == n:
         return 0.0, 0.0
     mask = kernels.active().keep_largest(torch.randn(n), part.layout.groups, part.layout.counts)

@@ -13,7 +13,7 @@ import thinwire as tw
 from tests.algorithm.default_method.test_update import cluster_of
 from thinwire.algorithm.compress import SPARSE
 from thinwire.algorithm.compress.staged import in_stage
-from thinwire.algorithm.exchange.beside import largest_of
+from thinwire.algorithm.exchange.beside import elementwise_max
 from thinwire.algorithm.forecast import forecast, planned_rounds
 from thinwire.algorithm.pacing import (
     Budget,
@@ -238,7 +238,7 @@ def test_rounds_overlap_if_the_workers_take_turns_in_coming_last(
         for rank, pacer in enumerate(pacers):
             is_last = rank == (round % 2 if take_turns else 0)
             pacer.round_ended(round, coding, waited=0.001 if is_last else waited)
-        noted = largest_of([pacer.note(round, 4 * round) for pacer in pacers])
+        noted = elementwise_max([pacer.note(round, 4 * round) for pacer in pacers])
         for pacer in pacers:
             pacer.decide(noted, round, round + 1)
     assert workers[0].settings.H == workers[1].settings.H

@@ -24,7 +24,7 @@ FINDINGS = """
 import json, sys
 from thinwire.cli import line, meeting
 
-number, address, meeting.DEAD = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
+number, address, meeting.DEAD_LINK_SECONDS = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 with meeting.Meeting(number, 2, address, 29500) as met:
     print("met", flush=True)
     print(json.dumps(line.examined_lines(met.gather, number, address)))
@@ -40,7 +40,7 @@ def Lab(monkeypatch):
 
 
 @contextlib.contextmanager
-def doctors(hosts, dead: int = meeting.DEAD):
+def doctors(hosts, dead: int = meeting.DEAD_LINK_SECONDS):
     with contextlib.ExitStack() as stack:
         started = []
         for number, name in enumerate(hosts.names):

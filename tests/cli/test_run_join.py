@@ -427,7 +427,7 @@ def test_slurm_numbers_the_machines_and_the_command_sees_one(
     only_task = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_NTASKS": "1"}
     assert slurm.single_node_environment(SLURM, ["python"]) == outside | only_task
     with pytest.raises(ConfigError, match="24 tasks for 3 machines"):
-        slurm.machine_of({**SLURM, "SLURM_NTASKS": "24"})
+        slurm.slurm_machine({**SLURM, "SLURM_NTASKS": "24"})
 
 
 def test_the_ranks_of_a_whole_kubernetes_job_are_hidden() -> None:

@@ -25,9 +25,9 @@ MEMORY = {
     "thinwire.local_steps.worker.site.BLOCK": 20,
     "thinwire.local_steps.worker.whole.BLOCK": 20,
     "thinwire.local_steps.worker.whole.IN_A_FRAME": 100,
-    "thinwire.algorithm.serialization.frame.LARGE": 1,
+    "thinwire.algorithm.serialization.frame.LARGE_FRAME_BYTES": 1,
     "thinwire.algorithm.serialization.update.LONG": 8,
-    "thinwire.algorithm.serialization.update.ROOM": 0.0,
+    "thinwire.algorithm.serialization.update.PLACES_BYTES_PER_ELEMENT": 0.0,
 }
 """How a rank cuts its work, and where it keeps things."""
 WIRE = {
@@ -35,7 +35,7 @@ WIRE = {
     "thinwire.local_steps.store_rounds.large.PIECE": 1000,
     "thinwire.algorithm.exchange.all_gather.RING_ABOVE": 0,
     "thinwire.algorithm.exchange.pieces.AHEAD": 2,
-    "thinwire.algorithm.exchange.pieces.LARGE": 1,
+    "thinwire.algorithm.exchange.pieces.LARGE_FRAME_BYTES": 1,
     "thinwire.algorithm.exchange.two_phase.MOST_AHEAD": 1,
     "thinwire.transport.ranks.process_group.LEAST": 300,
     "thinwire.transport.ranks.process_group.MESSAGE": Cutting(first=128, each=128, unread=2),
@@ -57,8 +57,8 @@ def shrunk(names: Iterable[str]) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
             patch.setattr(name, SMALL[name])
-        slices.slices_of.cache_clear()
+        slices.plan_slices.cache_clear()
         try:
             yield
         finally:
-            slices.slices_of.cache_clear()
+            slices.plan_slices.cache_clear()

@@ -51,16 +51,18 @@ def test_equal_machines_are_padded_as_by_a_distributed_sampler(N, batches):
 
 def read(split, source, expected, ahead, trains_after):
     """Returns what a script gets from a loader whose workers are so many batches ahead."""
-    dealer = ShardingSampler(lambda n: list(islice(source, n)), lambda _: split, False, expected)
+    sharding_sampler = ShardingSampler(
+        lambda n: list(islice(source, n)), lambda _: split, False, expected
+    )
     loading, found = deque(), []
     while len(found) < 1000:
-        if len(found) == trains_after and not dealer.trains:
-            dealer.confirm()
-        loading += islice(dealer, 1 + ahead - len(loading))
+        if len(found) == trains_after and not sharding_sampler.trains:
+            sharding_sampler.confirm()
+        loading += islice(sharding_sampler, 1 + ahead - len(loading))
         if not loading:
             break
         batch = loading.popleft()
-        found += [batch] * dealer.delivers_next()
+        found += [batch] * sharding_sampler.delivers_next()
     return found
 
 

@@ -10,7 +10,7 @@ from tests.cli.test_run_join import line_with, machines  # noqa: F401
 from tests.helpers import forked
 from tests.helpers.ports import free_port
 from thinwire.cli.invite import invitation_in
-from thinwire.script.checks.verdict import LAST_FILE, Saved, difference, read_saves
+from thinwire.script.checks.comparison import LAST_FILE, Saved, difference, read_saves
 
 SCRIPT = Path(__file__).with_name("late_script.py")
 exhaustive = pytest.mark.exhaustive

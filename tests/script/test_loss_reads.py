@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from tests.script.test_split_losses import plain_tensors  # noqa: F401
 from thinwire.script.join_mode.split.coupling import BatchShape
-from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import LossGraph

@@ -18,8 +18,8 @@ from thinwire.coordination.store.driver import Driver
 from thinwire.coordination.store.link_probe import probe_link
 from thinwire.local_steps.store_rounds import cache_folder
 from thinwire.script import precision
-from thinwire.script.checks import verdict
-from thinwire.script.checks.weights import sketch_of
+from thinwire.script.checks import comparison
+from thinwire.script.checks.weights import count_sketch
 from thinwire.script.join_mode.process import board
 from thinwire.script.join_mode.progress.forward_watch import ForwardWatch
 
@@ -80,10 +80,10 @@ def test_a_forward_pass_is_progress_unless_it_stands_still() -> None:
 def test_different_saves_say_how_far_apart_they_are() -> None:
     weights, noise = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0))
     saves = [
-        {"a.pt": verdict.Saved(-1, 8, n + 1, sketch_of([weights + 0.001 * n * noise]))}
+        {"a.pt": comparison.Saved(-1, 8, n + 1, count_sketch([weights + 0.001 * n * noise]))}
         for n in (0, 1)
     ]
-    text = verdict.difference("machine", (0, 1), *saves)
+    text = comparison.difference("machine", (0, 1), *saves)
     assert 0.06 < float(text.partition("by about ")[2].split()[0]) < 0.15
 
 

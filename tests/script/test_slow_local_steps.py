@@ -19,5 +19,7 @@ from thinwire.script.join_mode.synchronous import support
 )
 def test_a_command_that_selects_local_steps_keeps_its_machines(options, may_drop, monkeypatch):
     monkeypatch.setattr(support, "command_options", lambda: options)
-    roster = mock.Mock(follower=mock.Mock(rounds=[mock.Mock()], plain=[]))
-    assert LocalStepping(roster, mock.Mock(), mock.Mock())._may_drop_machines() is may_drop
+    optimizer_registry = mock.Mock(follower=mock.Mock(rounds=[mock.Mock()], plain=[]))
+    assert (
+        LocalStepping(optimizer_registry, mock.Mock(), mock.Mock())._may_drop_machines() is may_drop
+    )

@@ -82,13 +82,13 @@ def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes,
             shards_by_start(Shard(machine, (*sizes,)), (*plans,), 0),
             iter(range(total // size)),
         )
-        dealer = ShardingSampler(
+        sharding_sampler = ShardingSampler(
             lambda n, source=source: list(islice(source, n)),
             lambda read, splits=splits: [s for first, s in splits.items() if first <= read][-1],
             False, True,
         )  # fmt: skip
-        dealer.confirm()
-        own, lengths = list(dealer), list(shard_lengths(splits, total // size, False))
+        sharding_sampler.confirm()
+        own, lengths = list(sharding_sampler), list(shard_lengths(splits, total // size, False))
         assert len(own) == sum(n for _, n in lengths)
         times.add(sum(n * max(s.steps) / s.steps[machine] for s, n in lengths))
         rows.update(size * batch + n for batch in own for n in range(size))

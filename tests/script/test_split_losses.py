@@ -14,7 +14,7 @@ from tests.script.generated import COUPLED, LOSSES, Script, script_of
 from thinwire.script.join_mode.split.addends import watch_sums
 from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
 from thinwire.script.join_mode.split.divisors import LossDivisors
-from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.reads import TESTS
 from thinwire.script.join_mode.split.scalars import ScalarPart, whole_scalar
 from thinwire.script.join_mode.split.shares import REGULAR_PASSES

@@ -10,10 +10,10 @@ from itertools import chain
 import pytest
 
 from thinwire.cli.join.options import JoinOptions, check, parse_join_options
-from thinwire.coordination.plans.deal import Cut, dealt
-from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.cut import Cut, assigned_indices
 from thinwire.coordination.plans.plan import Plan, Slot
 from thinwire.coordination.plans.shares import shares_for
+from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
@@ -41,14 +41,20 @@ def test_each_item_goes_to_one_machine_and_each_machine_gets_enough() -> None:
 @pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (5, 3), (7, 4, 2)])
 def test_the_remainder_rotates_with_two_sizes_for_each_machine(shares) -> None:
     for machine, share in enumerate(shares):
-        sizes = [len(dealt(11, shares, machine, step)) for step in range(5, 5 + sum(shares))]
+        sizes = [
+            len(assigned_indices(11, shares, machine, step)) for step in range(5, 5 + sum(shares))
+        ]
         assert sum(sizes) == 11 * share
         assert max(sizes) - min(sizes) == 1
 
 
 def test_no_machine_steps_on_nothing() -> None:
-    assert [dealt(2, (1, 1, 1), machine) for machine in range(3)] == [[0, 1]] * 3
-    assert [dealt(4, (1, 0, 1), machine) for machine in range(3)] == [[0, 1], [0], [2, 3]]
+    assert [assigned_indices(2, (1, 1, 1), machine) for machine in range(3)] == [[0, 1]] * 3
+    assert [assigned_indices(4, (1, 0, 1), machine) for machine in range(3)] == [
+        [0, 1],
+        [0],
+        [2, 3],
+    ]
 
 
 @pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (3, 1), (5, 0, 2, 1)])
@@ -60,9 +66,9 @@ def test_each_machine_gets_the_mean_length_of_a_sorted_batch(shares) -> None:
 
 
 def test_a_machine_keeps_its_rows_from_step_to_step() -> None:
-    dealer = Dealer(1)
-    dealer.follow([Plan.of_all("sample", (1, 1, 1))])
-    rows = {tuple(dealer.deal(Cut("sample", 8), Slot(0, at, 9))[0](8)) for at in range(9)}
+    step_sampler = StepSampler(1)
+    step_sampler.follow([Plan.of_all("sample", (1, 1, 1))])
+    rows = {tuple(step_sampler.assign(Cut("sample", 8), Slot(0, at, 9))[0](8)) for at in range(9)}
     assert len(rows) == 1
 
 
@@ -83,7 +89,7 @@ def test_a_machine_keeps_its_rows_from_step_to_step() -> None:
 )
 def test_two_machines_split_only_what_keeps_the_loss(recipe, unit) -> None:
     cut = choose_cut(recipe, 2)
-    assert (cut.unit, bool(cut.why)) == (unit, unit == "batch")
+    assert (cut.unit, bool(cut.reason)) == (unit, unit == "batch")
 
 
 def test_shares_come_to_whole_items_in_every_step() -> None:

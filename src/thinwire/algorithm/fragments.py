@@ -24,9 +24,9 @@ from thinwire.base.flat import ALL, Spans
 from thinwire.errors import ConfigError
 from thinwire.kernels.conventions import ENTRIES
 
-MOST = ENTRIES
+MAX_ROUND_ELEMENTS = ENTRIES
 """The maximum number of elements in one round, since random words are numbered with 32 bits."""
-OF = "@"
+FRAGMENT_SEPARATOR = "@"
 """Separates the name of a per-fragment state entry from the fragment's number."""
 
 
@@ -63,20 +63,21 @@ def cut(sizes: Sequence[int], F: int) -> tuple[int, ...]:
 
 
 def check_length(sizes: Sequence[int], F: int) -> None:
-    """Raises a ConfigError if a round would exchange more than `MOST` elements.
+    """Raises a ConfigError if a round would exchange more than `MAX_ROUND_ELEMENTS` elements.
 
     Args:
         sizes: the number of elements in each tensor that this rank sends.
         F: the number of fragments.
     """
-    if sum(sizes) <= MOST:
+    if sum(sizes) <= MAX_ROUND_ELEMENTS:
         return
     longest = max(sum(sizes[a:b]) for a, b in pairwise(cut(sizes, F)))
-    if longest > MOST:
+    if longest > MAX_ROUND_ELEMENTS:
         raise ConfigError(
-            f"a round would move {longest} parameters at a time, but it can move {MOST} at most: "
-            f"give fragments={-(-sum(sizes) // MOST) * 2}, or shard the model inside a site, where "
-            "each rank sends only its part"
+            f"a round would move {longest} parameters at a time, but it can move "
+            f"{MAX_ROUND_ELEMENTS} at most: "
+            f"give fragments={-(-sum(sizes) // MAX_ROUND_ELEMENTS) * 2}, or shard the model "
+            "inside a site, where each rank sends only its part"
         )
 
 
@@ -129,9 +130,9 @@ class Fragment:
         return RoundState(state.anchor, exchange_state, outer, after.round)
 
     def _select_state(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        selected, suffix = {}, f"{OF}{self.number}"
+        selected, suffix = {}, f"{FRAGMENT_SEPARATOR}{self.number}"
         for name, value in state.items():
-            if OF not in name:
+            if FRAGMENT_SEPARATOR not in name:
                 selected[name] = value[self.entries]
             elif name.endswith(suffix):
                 selected[name.removesuffix(suffix)] = value
@@ -140,7 +141,7 @@ class Fragment:
     def _merge_state(
         self, state: Mapping[str, Tensor], after: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
-        suffix = f"{OF}{self.number}"
+        suffix = f"{FRAGMENT_SEPARATOR}{self.number}"
         merged = {name: value for name, value in state.items() if not name.endswith(suffix)}
         for name, value in after.items():
             if name in merged:
@@ -167,7 +168,7 @@ def whole_model(spans: Spans) -> tuple[Fragment]:
     return (Whole(0, ALL, slice(0, spans.d), spans),)
 
 
-def fragments_of(spans: Spans, sizes: Sequence[int], F: int) -> tuple[Fragment, ...]:
+def split_into_fragments(spans: Spans, sizes: Sequence[int], F: int) -> tuple[Fragment, ...]:
     """Returns the F fragments of a model, the same ones on all ranks.
 
     Args:
@@ -213,7 +214,7 @@ def concatenated(
             if name in vectors:
                 vectors[name][fragment.entries] = value
             else:
-                per_fragment[f"{name}{OF}{fragment.number}"] = value
+                per_fragment[f"{name}{FRAGMENT_SEPARATOR}{fragment.number}"] = value
 
     for fragment in fragments:
         add_fragment(fragment)

@@ -11,7 +11,13 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.algorithm.default_method import step_size
-from thinwire.algorithm.default_method.matrices import MIN_SIDE, TILE, is_narrow, is_plain, tiles_of
+from thinwire.algorithm.default_method.matrices import (
+    MIN_SIDE,
+    TILE,
+    is_narrow,
+    is_plain,
+    split_into_tiles,
+)
 from thinwire.algorithm.default_method.rule import PARTS
 from thinwire.base import host
 from thinwire.base.arguments import in_range, of_kind, whole
@@ -249,7 +255,7 @@ class Isotropic(Outer):
             if is_plain(spans, t, self.plain):
                 piece.mul_(host.float_(self.lr if self.plain_lr is None else self.plain_lr))
             elif len(piece) and not is_narrow(spans, t):
-                for tile in tiles_of(piece.view(spans.shapes[t][0], -1), self.tile):
+                for tile in split_into_tiles(piece.view(spans.shapes[t][0], -1), self.tile):
                     flatten_spectrum(tile)
                 piece.mul_(host.float_(self.lr))
 

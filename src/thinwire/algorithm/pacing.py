@@ -67,11 +67,11 @@ LAST_ROUND = 1 / 6
 """The last round may take this fraction of the run's steps, since whatever it omits is lost."""
 MAX_LAST_H = 1.75
 """The last round has up to this many times H steps, so that it begins with the run's last step."""
-NEAR = 1.05
+TIME_TOLERANCE = 1.05
 """Stages within this factor of the fastest count as equally fast."""
-NEARER = 1.015
-"""Replaces `NEAR` if compression is costly, and for machines of unequal speed, where the slower
-machines may add only a few percent."""
+TIGHT_TIME_TOLERANCE = 1.015
+"""Replaces `TIME_TOLERANCE` if compression is costly, and for machines of unequal speed, where
+the slower machines may add only a few percent."""
 MIN_STAY = 8
 MAX_STAY = 500
 """A stage that is fast enough is kept for a quarter of the rounds so far, within these limits."""
@@ -144,7 +144,7 @@ class Budget(NamedTuple):
     @property
     def is_costly(self) -> bool:
         """Whether compression, and not bandwidth, makes rounds of `USUAL_H` steps slow."""
-        return 1 + self.coding / USUAL_H > NEAR and not self.is_tight
+        return 1 + self.coding / USUAL_H > TIME_TOLERANCE and not self.is_tight
 
     def cost(self, round: int, sparsity: int) -> Cost:
         """Returns how long a round takes."""
@@ -286,7 +286,7 @@ def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
     ]
     H = run.whole(now.H)
     current = now._replace(H=H, late=min(now.late, H))
-    tolerance = NEARER if budget.is_costly or run.multiple > 1 else NEAR
+    tolerance = TIGHT_TIME_TOLERANCE if budget.is_costly or run.multiple > 1 else TIME_TOLERANCE
     best, tolerated = _best(limits, lambda n: budget.cost(first, n), run.overlaps, tolerance)
     is_too_sparse = budget.size(first, current.sparsity) < 0.75 * budget.size(first, best.sparsity)
     is_too_short = limits[0].H > H
@@ -326,7 +326,7 @@ def next_lateness(now: Stage, first: int, cost: Cost, overlaps: bool = True) -> 
         >>> [next_lateness(Stage(0, 8, 0), 100, Cost(0.0, [n])).late for n in (0.1, 2.0, 50.0)]
         [0, 3, 8]
     """
-    best, tolerated = _best([Stage(first, now.H, now.H)], lambda _: cost, overlaps, NEAR)
+    best, tolerated = _best([Stage(first, now.H, now.H)], lambda _: cost, overlaps, TIME_TOLERANCE)
     is_good = _is_recent(now, first, MIN_STAY) or _is_short(now, best)
     return now if is_good and _is_fast(now, cost, tolerated, overlaps) else best
 

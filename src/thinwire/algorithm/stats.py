@@ -7,8 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from thinwire.algorithm.exchange.bound import HELD
-from thinwire.algorithm.serialization.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
+from thinwire.algorithm.exchange.bound import OUTLIER_SHARE
+from thinwire.algorithm.serialization.frame import (
+    BUFFER_PART,
+    REPAIR_PART,
+    Kind,
+    part_of,
+    peek_kind,
+)
 from thinwire.base.busiest import SharedLink, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
 from thinwire.base.traffic import LinkMeter
@@ -221,18 +227,18 @@ class Stats:
             self._count_shares(ask.shares)
         new_frames = {id(send.frame): send.frame for send in ask.sends if not send.forwarded}
         for frame in new_frames.values():
-            self.framed[category_of(frame)] += len(frame)
+            self.framed[frame_category(frame)] += len(frame)
             if self.witness is not None:
                 self.witness(frame, True)
         for send in ask.sends:
             if send.to != rank:
-                self.sent[category_of(send.frame)] += len(send.frame)
+                self.sent[frame_category(send.frame)] += len(send.frame)
                 self._count_by_rank("sent", send.to, len(send.frame))
 
     def answered(self, ask: GroupOp, answer: CommResult, rank: int) -> None:
         """Counts the frames that a communication request has received."""
         if isinstance(ask, CommStep) and isinstance(answer, list):
-            kinds = [category_of(frame) for frame in answer]
+            kinds = [frame_category(frame) for frame in answer]
             for recv, frame, kind in zip(ask.recvs, answer, kinds, strict=True):
                 if recv.source != rank:
                     self.received[kind] += len(frame)
@@ -247,7 +253,11 @@ class Stats:
             self.held.clear()  # The ranks have been renumbered.
         self.shares = list(shares)
         self.held = Counter(
-            {rank: self.held[rank] + 1 for rank, share in enumerate(shares) if share < HELD}
+            {
+                rank: self.held[rank] + 1
+                for rank, share in enumerate(shares)
+                if share < OUTLIER_SHARE
+            }
         )
 
     def held_back(self) -> HeldBack:
@@ -321,14 +331,14 @@ class Stats:
         }
 
 
-def category_of(frame: Bytes) -> str:
+def frame_category(frame: Bytes) -> str:
     """Returns a frame's key in the counts: its kind, or "LOST", "BUFFERS" or "REPAIR"."""
     if not frame:
         return LOST
     part = part_of(frame)
     if part in PARTS:
         return PARTS[part]
-    return KEYS.get(kind_of(frame), "UNKNOWN")
+    return KEYS.get(peek_kind(frame), "UNKNOWN")
 
 
 COUNTED = ("uplink", "sent", "received", "lost", "repair_bytes")

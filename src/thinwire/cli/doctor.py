@@ -13,7 +13,7 @@ import typer
 from thinwire.base.files import check_writable
 from thinwire.base.units import format_size
 from thinwire.cli.bucket import examine_bucket
-from thinwire.cli.invitation import VARIABLE, looks_like_one
+from thinwire.cli.invitation import VARIABLE, looks_like_invitation
 from thinwire.cli.line import examined_lines
 from thinwire.cli.line_report import check_options, show_lines
 from thinwire.cli.local_group import LocalGroup
@@ -98,7 +98,7 @@ def doctor(
     if bucket is None:
         is_listener = VARIABLE in os.environ and not has_options
     else:
-        is_listener = looks_like_one(bucket) or place_of(bucket).startswith(SCHEME)
+        is_listener = looks_like_invitation(bucket) or place_of(bucket).startswith(SCHEME)
     if key is not None and not is_listener:
         raise ConfigError("--key is for a listener: give its HOST:PORT, or leave out --key")
     if bucket is not None and has_options:

@@ -93,7 +93,7 @@ def _cleaned(text: str) -> str:
     return _ADDED_BY_COPYING.sub("", text).removeprefix(f"{VARIABLE}=").lower()
 
 
-def looks_like_one(text: str) -> bool:
+def looks_like_invitation(text: str) -> bool:
     """Returns whether an argument holds an invitation, perhaps a damaged one."""
     return _INVITATION_PATTERN.search(_cleaned(text)) is not None
 

@@ -27,7 +27,7 @@ MAX_LINE_LENGTH = 1 << 20
 """The maximum length of a received line."""
 TESTING = 90.0
 """Seconds to wait for another machine to finish a test. Each test has its own, shorter timeout."""
-DEAD = 25
+DEAD_LINK_SECONDS = 25
 """Seconds without even a TCP acknowledgement after which a connection counts as dead."""
 SEGMENT = 256
 """The TCP segment size in bytes. It is small, since the link may drop full-sized packets."""
@@ -278,9 +278,14 @@ def _send_small_packets(sock: socket.socket) -> None:
 
 
 def _enable_keepalive(connection: socket.socket) -> None:
-    """Makes reads fail after `DEAD` seconds on a dead link, but not if the peer is just slow."""
+    """Makes reads fail after `DEAD_LINK_SECONDS` on a dead link, but not if the peer is slow."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    options = {"KEEPIDLE": 1, "KEEPINTVL": 1, "KEEPCNT": DEAD, "USER_TIMEOUT": 1000 * DEAD}
+    options = {
+        "KEEPIDLE": 1,
+        "KEEPINTVL": 1,
+        "KEEPCNT": DEAD_LINK_SECONDS,
+        "USER_TIMEOUT": 1000 * DEAD_LINK_SECONDS,
+    }
     for name, value in options.items():
         with contextlib.suppress(OSError, AttributeError):  # Not every system has all of them.
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, f"TCP_{name}"), value)

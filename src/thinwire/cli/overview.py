@@ -195,7 +195,7 @@ class Overview:
 
     def remarks(self) -> Iterator[str]:
         """Yields what the table does not show: reasons, errors, and losses that stand out."""
-        from thinwire.cli.join.heartbeat import far_from_others, name_far
+        from thinwire.cli.join.heartbeat import find_outliers, format_outlier_warning
 
         if exchange := next(filter(None, map(self.exchange_of, self.heartbeats)), None):
             yield str(exchange)
@@ -221,8 +221,8 @@ class Overview:
                 said.append(f"last error: {heartbeat.error}")
             if said:
                 yield f"machine {machine}: {'; '.join(said)}"
-        for machine in far_from_others(self.heartbeats):
-            yield name_far(machine, self.heartbeats)
+        for machine in find_outliers(self.heartbeats):
+            yield format_outlier_warning(machine, self.heartbeats)
 
     def lines(self) -> Iterator[str]:
         """Yields the status as text."""
@@ -236,9 +236,9 @@ class Overview:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the status as plain data; null stands for what is not known."""
-        from thinwire.cli.join.heartbeat import Heartbeat, far_from_others
+        from thinwire.cli.join.heartbeat import Heartbeat, find_outliers
 
-        front, far, machines = self.front or Heartbeat(), far_from_others(self.heartbeats), []
+        front, far, machines = self.front or Heartbeat(), find_outliers(self.heartbeats), []
         for machine in range(self.machines):
             heartbeat = self.heartbeats.get(machine, Heartbeat())
             trains = heartbeat.state == "training"
@@ -328,7 +328,7 @@ def overview(registry: Registry, is_first: bool = True) -> Overview:
     heartbeats, ages = registry.heartbeats(TAKEOVER_TIMEOUT), {}
     for machine, seen in registry.seen.items():
         ages[machine] = round(registry.silent_for(machine), 1)
-        if seen.at is None:
+        if seen.first_seen_at is None:
             ages[machine] = round(max(ages[machine], time.time() - seen.heartbeat.time), 1)
             if seen.heartbeat.state not in ENDED:
                 heartbeats[machine] = replace(seen.heartbeat, state="silent")

@@ -19,7 +19,12 @@ from thinwire.base.encryption import read_key_file
 from thinwire.base.location import locate, shown
 from thinwire.base.text import brief
 from thinwire.cli.deputies import known_deputies
-from thinwire.cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
+from thinwire.cli.invitation import (
+    VARIABLE,
+    Invitation,
+    looks_like_invitation,
+    take_from_environment,
+)
 from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
 from thinwire.cli.reach import find_listener
 from thinwire.errors import ConfigError
@@ -60,7 +65,7 @@ def place_of(text: str) -> str:
     first_part = re.split(r"[/\\]", text)[0]
     if not text:
         raise ConfigError("the place is empty: give a folder, a URL, or a listener's HOST:PORT")
-    if looks_like_one(text):
+    if looks_like_invitation(text):
         raise ConfigError(
             f"other users can read a command's arguments: put the invitation in {VARIABLE}"
         )
@@ -94,7 +99,7 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
     """
     if text == os.environ.get(VARIABLE):
         text = None  # Never parse even a damaged invitation as a place: errors would print it.
-    if text is not None and looks_like_one(text):
+    if text is not None and looks_like_invitation(text):
         invitation: Invitation | None = Invitation.read(text)
         text = None
     else:

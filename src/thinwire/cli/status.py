@@ -106,7 +106,7 @@ def stop(place: Place, key: Key = None) -> None:
         except ConfigError:
             # A machine that was switched off still has its last heartbeat in the store.
             live_heartbeats = (
-                hb for m, hb in heartbeats.items() if registry.seen[m].at is not None
+                hb for m, hb in heartbeats.items() if registry.seen[m].first_seen_at is not None
             )
             if any(hb.state in ("starting", "training") for hb in live_heartbeats):
                 registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)

@@ -15,7 +15,7 @@ from torch import Tensor
 from thinwire import version
 from thinwire.algorithm.exchange.hub import HEAD, Head
 from thinwire.algorithm.serialization.body import Reader
-from thinwire.algorithm.serialization.frame import HEADER, Kind, address_of, kind_of
+from thinwire.algorithm.serialization.frame import HEADER, Kind, address_of, peek_kind
 from thinwire.algorithm.serialization.statistics import split_statistics
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, TransportError
@@ -97,7 +97,7 @@ class HubTransport:
         if self._closed:
             raise TransportError("this worker has left its hub; make a new optimizer to join again")
         for post in step.sends:
-            kind = kind_of(post.frame)
+            kind = peek_kind(post.frame)
             if kind == Kind.ALARM:
                 self._alarm(bytes(post.frame))
             else:
@@ -265,6 +265,6 @@ def head_of(frame: Bytes) -> Head:
     Raises:
         FrameError: it is no ANCHOR frame.
     """
-    if len(frame) < HEADER + HEAD or kind_of(frame) != Kind.ANCHOR:
+    if len(frame) < HEADER + HEAD or peek_kind(frame) != Kind.ANCHOR:
         raise FrameError("the hub's reply is not a model")
     return Head.read(Reader(frame[HEADER:], "frame from the hub"))

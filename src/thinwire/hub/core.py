@@ -44,7 +44,7 @@ from thinwire.algorithm.serialization.frame import (
     Kind,
     address_of,
     checked_head,
-    kind_of,
+    peek_kind,
 )
 from thinwire.algorithm.serialization.statistics import (
     Layers,
@@ -333,7 +333,7 @@ def read_step(
         Rejected: its bytes are no such message, or hold a NaN or an infinity.
     """
     try:
-        if kind_of(frame) == Kind.ALARM:
+        if peek_kind(frame) == Kind.ALARM:
             _, tensor = unseal_update(frame, where.rank, replace(ctx, round=where.round))
             raise Rejected(
                 RejectCode.NONFINITE,

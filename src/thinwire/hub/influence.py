@@ -17,7 +17,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from thinwire.algorithm.exchange.bound import FEWEST, HELD, median_of
+from thinwire.algorithm.exchange.bound import FEWEST, OUTLIER_SHARE, positive_median
 from thinwire.algorithm.stats import LONG_HELD
 from thinwire.base.warning import log_warning
 from thinwire.hub.state import Member
@@ -111,7 +111,7 @@ class Influence:
         long = self._limited(norm, [habit.norm for habit in habits])
         often = self._limited(own.rate, [habit.rate for habit in habits])
         share = max(LEAST, long * often)
-        own.held = own.held + 1 if share < HELD else 0
+        own.held = own.held + 1 if share < OUTLIER_SHARE else 0
         if own.held in (1, LONG_HELD):
             why = "longer" if long < often else "more frequent"
             log_warning(
@@ -124,5 +124,5 @@ class Influence:
         return share
 
     def _limited(self, value: float, all_values: list[float]) -> float:
-        most = self.bound * median_of(all_values)
+        most = self.bound * positive_median(all_values)
         return 1.0 if value <= most or not most else most / value

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
-from thinwire.algorithm.exchange.consensus import note_release, release_of
+from thinwire.algorithm.exchange.consensus import note_release, sender_version
 from thinwire.algorithm.serialization.frame import address_of
 from thinwire.algorithm.serialization.statistics import (
     Layers,
@@ -83,7 +83,7 @@ async def handshake(word: Awaitable[Any]) -> Hello:
 
 def check_release(caller: Hello | SettingsRequest) -> str:
     """Returns the caller's version of thinwire; raises a Rejected if it cannot train with ours."""
-    release = release_of({"release": caller.release or "0.1.0"})
+    release = sender_version({"release": caller.release or "0.1.0"})
     if caller.protocol != COMPATIBILITY:
         older = "an older" if caller.protocol < COMPATIBILITY else "a newer"
         raise Rejected(

@@ -18,11 +18,11 @@ from thinwire.algorithm.serialization.frame import (
     HEADER,
     Kind,
     address_of,
-    kind_of,
     part_of,
+    peek_kind,
 )
 from thinwire.algorithm.serialization.sections import sections
-from thinwire.algorithm.stats import KEYS, UP, RoundReport, category_of
+from thinwire.algorithm.stats import KEYS, UP, RoundReport, frame_category
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import sparsity_at
 from thinwire.local_steps.optimizer import LocalSGD
@@ -95,7 +95,7 @@ class Measured:
         self._delta = norm(self._optimizer.worker.learned())
 
     def _saw(self, frame: Bytes, made: bool) -> None:
-        kind = category_of(frame)
+        kind = frame_category(frame)
         if made and kind in UP:
             self.classes.update(self._sections(frame, kind))
         if not made and kind == Kind.ANCHOR.name:
@@ -108,7 +108,7 @@ class Measured:
         turn = round // len(parts)
         C = in_stage(o.compressor, turn, sparsity_at(o.H, turn))
         if kind in PAYLOADS and part != BUFFER_PART:
-            in_parts = kind_of(frame) == Kind.PARTS
+            in_parts = peek_kind(frame) == Kind.PARTS
             spans = o.worker.whole_spans if in_parts else parts[round % len(parts)].spans
             covered = o.exchange.payload_spans(C, spans, o.worker.place[1], part)
         if covered is None:

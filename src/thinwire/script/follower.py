@@ -81,7 +81,7 @@ class World(ABC):
         self.follower = ScriptFollower(self)
 
     @abstractmethod
-    def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
+    def trained_models(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the modules that an optimizer trains and that the workers must synchronize."""
 
     @abstractmethod
@@ -267,7 +267,7 @@ class ScriptFollower:
         # In DDP mode, a checkpoint is taken over before the first backward pass.
         if not (in_backward() or STEPS_IN_BACKWARD_KEY in LOADED_STATES.get(optimizer, ())):
             return None
-        members = stepping_with(optimizer, self.world.models_of(optimizer))
+        members = stepping_with(optimizer, self.world.trained_models(optimizer))
         # In the checkpoints of earlier releases, each of these optimizers has its own rounds.
         if len(members) < 2 or any(member in LOADED_STATES for member in members[1:]):
             return None
@@ -338,7 +338,7 @@ class ScriptFollower:
     def _attach(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
         """Tracks an optimizer if it trains a model, and ends the optimizers that it replaces."""
         self._without_rounds.discard(optimizer)
-        models = self.world.models_of(optimizer)
+        models = self.world.trained_models(optimizer)
         if not models:
             # Wrapped parameters that are frozen now may train later.
             param_ids = set(map(id, params_of(optimizer)))
@@ -355,7 +355,7 @@ class ScriptFollower:
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
         if optimizer not in self.plain:
             self._replace_plain(optimizer)
-        for wrapped in self.wrapped_of(optimizer)[:1]:
+        for wrapped in self.wrapped_models(optimizer)[:1]:
             if wrapped.peers.guard is not None:
                 wrapped.peers.guard.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
@@ -425,7 +425,7 @@ class ScriptFollower:
         with unseen_by_autograd(tensors):
             rounds = ScriptRounds(part, self.evaluation, peers, make_keeper, **settings)
         self.rounds.append(rounds)
-        trained = self.wrapped_of(part.inner)
+        trained = self.wrapped_models(part.inner)
         for wrapped in trained:
             wrapped.rounds = [*(old for old in wrapped.rounds if old in self.rounds), rounds]
         index = len(trained[0].rounds_history) if trained else 0
@@ -475,7 +475,7 @@ class ScriptFollower:
         params = self._finder.changing_params(losses, [*self._without_rounds, *self.plain])
         if not params:
             return
-        models = self.world.models_of(ManualSteps(params))
+        models = self.world.trained_models(ManualSteps(params))
         if not models:
             return
         if self._finder.other_optimizer_stepped:
@@ -544,7 +544,7 @@ class ScriptFollower:
         self._without_rounds = WithoutRounds()
         self._finder = ManualStepFinder()
 
-    def wrapped_of(self, optimizer: Optimizer) -> list[WrappedModel]:
+    def wrapped_models(self, optimizer: Optimizer) -> list[WrappedModel]:
         """Returns the wrapped modules with parameters that an optimizer trains."""
         with_frozen = (
             optimizer in LOADED_STATES
@@ -556,7 +556,7 @@ class ScriptFollower:
         }
         return [w for w in self.wrapped if w.wrapper() is not None and w.params() & trained]
 
-    def optimizers_of(self, wrapped: WrappedModel) -> list[Optimizer]:
+    def find_optimizers(self, wrapped: WrappedModel) -> list[Optimizer]:
         """Searches the heap for all optimizers that hold parameters of a wrapped module."""
         found = dict.fromkeys(map(innermost, objects_of(Optimizer, wrapped.module)))
         return [
@@ -610,7 +610,7 @@ class ScriptFollower:
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
         # This rank has skipped the optimizer's very first step, which creates the rounds.
         new = [
-            optimizer for optimizer in self.optimizers_of(wrapped) if rounds_of(optimizer) is None
+            optimizer for optimizer in self.find_optimizers(wrapped) if rounds_of(optimizer) is None
         ]
         if len(new) != 1 or round != FIRST_STEP or new[0] in self.plain:
             return False

@@ -153,7 +153,7 @@ class Progress(NamedTuple):
     limits: list[int]
 
 
-def progress_of(
+def loop_progress(
     frame: FrameType | None, chosen: Container[Loop], step: int, batches: tuple[int, int] | None
 ) -> Progress:
     """Returns the progress of the chosen loops around a frame.

@@ -33,7 +33,7 @@ class FlatWeights(ConfigError):
     """Raised when an optimizer trains a model under FSDP1."""
 
 
-def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
+def trained_models(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     """Returns the outermost modules that hold an optimizer's parameters, in parameter order.
 
     If DDP wraps some of the parameters, only those count, as they do for DDP itself.

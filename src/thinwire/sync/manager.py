@@ -44,11 +44,11 @@ from thinwire.sync.gradients.widths import width_of_step
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
+from thinwire.sync.membership.decisions import ExchangeDecisions
 from thinwire.sync.membership.leader import Leader
 from thinwire.sync.membership.meeting import declare_local
 from thinwire.sync.membership.member import Member, Setup
 from thinwire.sync.membership.review import Measurements, Reviewer
-from thinwire.sync.membership.verdict import Verdicts
 from thinwire.sync.reducer.frames import Mismatch, Orders, Report, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
@@ -84,7 +84,9 @@ class Manager:
         self._candidate = Candidate(self.member)
         self._leader = Leader(self.member)
         self._reviewer = Reviewer(self.member)
-        self._verdicts = Verdicts(self.member, self._candidate, self._reviewer, self.repairs)
+        self._decisions = ExchangeDecisions(
+            self.member, self._candidate, self._reviewer, self.repairs
+        )
         self._overlap = BackwardOverlap()
         self._clock = setup.driver.system.monotonic
         self._orders: Orders | None = None
@@ -240,8 +242,8 @@ class Manager:
         frames = exchanged.frames
         if not frames.is_void:
             mean.write({*frames.missing()}, loss_scale)
-        if not self._verdicts.is_routine(frames):
-            self._run(self._verdicts.exchange_ends(exchanged, measurements))
+        if not self._decisions.is_routine(frames):
+            self._run(self._decisions.exchange_ends(exchanged, measurements))
         return exchanged
 
     def request_review(self) -> None:
@@ -321,7 +323,7 @@ class Manager:
             if orders is None:
                 continue
             if member.group is None:
-                self._verdicts.follow(orders)
+                self._decisions.follow(orders)
             elif any(orders):
                 self._orders = orders
             return None
@@ -365,7 +367,7 @@ class Manager:
                 yield from group.expel(error.machines)
         if exchanged is None:
             member.drop_group()
-            self._verdicts.follow(orders)
+            self._decisions.follow(orders)
             return None
         self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
         if exchanged.frames.reports or self._reviewer.is_near(group):
@@ -393,7 +395,7 @@ class Manager:
     ) -> Report:
         """Completes the training loop's report with the fields that only the manager knows."""
         replica = self._setup.replica
-        exchanges = replica.outlook().exchanges
+        exchanges = replica.estimates().exchanges
         costs = replica.costs(2)
         link = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
         if len(mean.flat) > self._largest_entries:

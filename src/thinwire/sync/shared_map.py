@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from thinwire.base import tensor_file
 from thinwire.base.host import Bytes
-from thinwire.coordination.plans.deal import dealt
+from thinwire.coordination.plans.cut import assigned_indices
 from thinwire.sync.manager import Manager
 
 
@@ -38,7 +38,7 @@ def own_items(manager: Manager, items: int, turn: int = 0) -> list[int]:
     member = manager.member
     present = manager.group.members if manager.group else [member.machine]
     shares = [share * (m in present) for m, share in enumerate(member.assignment.newest.shares)]
-    return dealt(items, shares, member.machine, turn, least=0)
+    return assigned_indices(items, shares, member.machine, turn, least=0)
 
 
 def swap_results(
@@ -59,7 +59,7 @@ def swap_results(
         return {}
     file = io.BytesIO()
     tensor_file.save([*task, dict(results)], file)
-    active_machines = manager.member.assignment.newest.takers
+    active_machines = manager.member.assignment.newest.active_machines
     notes = manager.all_gather(file.getvalue(), active_machines, period, timeout)
     received: dict[int, Any] = {}
     for machine in notes.keys() - {manager.member.machine}:

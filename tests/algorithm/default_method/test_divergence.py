@@ -8,7 +8,7 @@ import torch
 
 import thinwire as tw
 from tests.algorithm.default_method.quadratics import Cluster
-from thinwire.algorithm.default_method.divergence import EVERY, Trend
+from thinwire.algorithm.default_method.divergence import CHECK_INTERVAL, Trend
 from thinwire.algorithm.default_method.sample import Sample
 from thinwire.algorithm.default_method.update import Coefficients
 from thinwire.base.flat import Spans
@@ -23,7 +23,7 @@ def first_finding(size, tensors: int = 3) -> int | None:
         return sample.spread(np.array([size(round), *[0.05] * (tensors - 1)]))
 
     trend = Trend.at(values(0), sample)
-    for round in range(EVERY, 1000, EVERY):
+    for round in range(CHECK_INTERVAL, 1000, CHECK_INTERVAL):
         trend, found = trend.after(values(round), sample, round, steps=8)
         if found:
             assert found.tensor == 0

@@ -7,7 +7,7 @@ import torch
 
 import thinwire as tw
 from thinwire import kernels
-from thinwire.algorithm.exchange.bound import l2, shares_of
+from thinwire.algorithm.exchange.bound import bounded_shares, l2
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.errors import ConfigError
 
@@ -93,19 +93,19 @@ def test_a_server_ends_in_the_bits_of_a_gather(compressor):
 
 
 def test_an_update_counts_what_the_median_allows():
-    assert shares_of([1.0, 1.0, 4.0], 2.0) == (1.0, 1.0, 0.5)
-    assert shares_of([0.0, 0.0, 0.0], 1.0) == (1.0, 1.0, 1.0)
+    assert bounded_shares([1.0, 1.0, 4.0], 2.0) == (1.0, 1.0, 0.5)
+    assert bounded_shares([0.0, 0.0, 0.0], 1.0) == (1.0, 1.0, 1.0)
     # Workers that send nothing, as those left out after a NaN, are no reason to cut the others.
-    assert shares_of([0.0, 0.0, 3.0], 1.0) == (1.0, 1.0, 1.0)
+    assert bounded_shares([0.0, 0.0, 3.0], 1.0) == (1.0, 1.0, 1.0)
     # Of four, two may send far too much.
-    assert shares_of([1.0, 1.0, 1e30, 1e38], 1.0)[:2] == (1.0, 1.0)
+    assert bounded_shares([1.0, 1.0, 1e30, 1e38], 1.0)[:2] == (1.0, 1.0)
 
 
 def test_many_values_near_the_end_of_float32_are_no_way_around_the_bound():
     values = torch.full((40_000,), 3e38)
     assert l2(values) == pytest.approx(200 * 3e38)
     assert l2(values / 3e38) == 200
-    (_, _, share) = shares_of([1.0, 1.0, l2(values)], 1.0)
+    (_, _, share) = bounded_shares([1.0, 1.0, l2(values)], 1.0)
     assert share * 3e38 * 200 <= 1.01
 
 

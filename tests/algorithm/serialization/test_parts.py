@@ -12,7 +12,7 @@ import torch
 import thinwire as tw
 from tests.helpers import thresholds
 from thinwire.algorithm.compress import ByTensor
-from thinwire.algorithm.compress.slices import slice_bytes, slices_of
+from thinwire.algorithm.compress.slices import plan_slices, slice_bytes
 from thinwire.algorithm.serialization.body import Reader, pack
 from thinwire.algorithm.serialization.frame import HEADER, Address, Kind, seal
 from thinwire.algorithm.serialization.parts import Sharding, UpdateParts
@@ -87,7 +87,7 @@ def test_each_rank_decodes_its_own_entries_of_any_other_sharding(C, sliced) -> N
                 came, parts = UpdateParts.read(handed, HERE, WHOLE).needed_by(own, rank), {}
                 for n, body in came.bodies.items():
                     spans, key = came.sharding.spans(n), replace(KEY, shard=n)
-                    slices = slices_of(C, spans, slice_bytes(spans.d, CPU), 2)
+                    slices = plan_slices(C, spans, slice_bytes(spans.d, CPU), 2)
                     parts[n] = read_update(Reader(body, "part"), C, spans, key, CPU, slices, 2)
                 d = own.spans(rank).d
                 cuts = sorted({0, d, *(draw.randint(0, d) for _ in range(4))})

@@ -11,7 +11,7 @@ from thinwire.cli.join.heartbeat import (
     MAX_REASON,
     Heartbeat,
     Point,
-    far_from_others,
+    find_outliers,
     finisher,
     read_history,
 )
@@ -89,16 +89,16 @@ def test_a_run_is_done_when_the_furthest_script_has_finished() -> None:
 )
 def test_a_loss_that_stays_far_is_found(losses, far) -> None:
     records = {m: Heartbeat("training", losses=[loss] * 6) for m, loss in enumerate(losses)}
-    assert far_from_others(records) == far
+    assert find_outliers(records) == far
 
 
 @pytest.mark.parametrize(("share", "far"), [(0.0, []), (0.25, [1])])
 def test_the_old_losses_of_a_machine_that_stands_by_do_not_count(share, far) -> None:
     slow = Heartbeat("training", losses=[2.0] * 6, shares=[[0, 0.5], [90, share]])
-    assert far_from_others({0: Heartbeat("training", losses=[1.0] * 6), 1: slow}) == far
+    assert find_outliers({0: Heartbeat("training", losses=[1.0] * 6), 1: slow}) == far
 
 
 @pytest.mark.parametrize("losses", [[2.0] * 5, [2.0, 1.0] + [2.0] * 4])
 def test_a_loss_that_is_far_for_a_moment_is_not(losses) -> None:
     records = {0: Heartbeat("training", losses=[1.0] * 6), 1: Heartbeat("training", losses=losses)}
-    assert far_from_others(records) == []
+    assert find_outliers(records) == []

@@ -3,7 +3,7 @@
 import pytest
 
 from thinwire.coordination.machine.channel import Peer
-from thinwire.coordination.membership.peers import just_ended, seed_machine_of
+from thinwire.coordination.membership.peers import just_ended, seed_machine_from_peers
 from thinwire.local_steps.join_protocol.state.members import PeerTracker
 from thinwire.local_steps.store_rounds.membership import RoundMembership
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress, Sender
@@ -67,4 +67,4 @@ def test_a_new_run_waits_for_a_machine_whose_failure_is_old() -> None:
 def test_a_new_run_begins_from_a_checkpoint_if_machine_0_has_none(
     first, own, now, seed_machine
 ) -> None:
-    assert seed_machine_of({0: first}, 1, 0, own, now) == seed_machine
+    assert seed_machine_from_peers({0: first}, 1, 0, own, now) == seed_machine

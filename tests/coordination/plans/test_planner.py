@@ -5,7 +5,7 @@ import json
 import pytest
 
 from thinwire.algorithm.step_report import StepReport
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.planner import Assignment, replan
 from thinwire.coordination.plans.ratio import Workload

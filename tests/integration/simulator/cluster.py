@@ -196,9 +196,11 @@ class Cluster:
             samples = sum(updates, self.models[run, manifest.after])
             # A machine may get its share a round after the fault, since its update came before.
             plans = [each.manifest.shares for each in self.decided.get(round - 1, ())[-1:]]
-            takers = {m for each in plans if each for m, share in enumerate(each[-1][0]) if share}
+            active_machines = {
+                m for each in plans if each for m, share in enumerate(each[-1][0]) if share
+            }
             struck = {s.rank for f in self.struck for s in self.machines[f.machine].scripts}
-            if takers & struck - {*manifest.ranks}:
+            if active_machines & struck - {*manifest.ranks}:
                 self.troubled_steps.add(manifest.front[1])
         self.models[run, manifest.digest] = samples
 

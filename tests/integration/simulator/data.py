@@ -1,4 +1,4 @@
-"""The data of a simulated script, dealt by the product's own planner and dealer.
+"""The data of a simulated script, assigned by the product's own planner and step sampler.
 
 `SplitData` also keeps a ledger of the samples in the script's model.
 """
@@ -14,11 +14,11 @@ from itertools import islice
 from tests.integration.simulator.scenario import Scenario
 from thinwire.algorithm.step_report import StepReport
 from thinwire.coordination.machine.identity import MachineId
-from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.dealer import Dealer, StepWeights
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan, Slot
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.shards import Shard, shards_by_start
+from thinwire.coordination.plans.step_sampler import StepSampler, StepWeights
 from thinwire.coordination.plans.stored import read_plans, store_plans
 from thinwire.coordination.store.layout import fingerprint
 from thinwire.local_steps.join_protocol.rounds.planning import Planning
@@ -41,11 +41,11 @@ class Data:
     """
 
     def __init__(self, identity: MachineId, scenario: Scenario, cut: Cut) -> None:
-        self.dealer = Dealer(identity.machine)
-        self.dealer.cut = cut
+        self.step_sampler = StepSampler(identity.machine)
+        self.step_sampler.cut = cut
         members = [identity.machine] if identity.is_elastic else range(identity.machines)
-        self.dealer.follow([Plan.equal(cut.unit, members, identity.machines)])
-        self.plans = list(self.dealer.plans)
+        self.step_sampler.follow([Plan.equal(cut.unit, members, identity.machines)])
+        self.plans = list(self.step_sampler.plans)
         H = 0 if scenario.H == "auto" else scenario.H
         size = BATCH * scenario.epoch
         self.work = Workload([BATCH] * identity.machines, size, H, cut, True, identity.is_elastic)
@@ -53,13 +53,13 @@ class Data:
 
     def follow(self, protocol: JoinProtocol, runner: RoundRunner, store: Callable) -> None:
         """Lets these rounds change the plans."""
-        self.dealer.leader = None
-        self.planning = Planning(protocol, runner, self.dealer, lambda: self.work, store)
+        self.step_sampler.leader = None
+        self.planning = Planning(protocol, runner, self.step_sampler, lambda: self.work, store)
 
     def round_is_applied(self, protocol: JoinProtocol) -> None:
         self.planning.round_is_applied()
-        if self.dealer.plans[-1] != self.plans[-1]:
-            self.plans.append(self.dealer.plans[-1])
+        if self.step_sampler.plans[-1] != self.plans[-1]:
+            self.plans.append(self.step_sampler.plans[-1])
 
 
 class SplitData(Data):
@@ -67,7 +67,7 @@ class SplitData(Data):
 
     Attributes:
         in_model: the samples in its global model.
-        dealt: those of its last step.
+        assigned: the samples of its last step.
         unsent: those in its round under way, or in its residual.
     """
 
@@ -80,13 +80,13 @@ class SplitData(Data):
         self._read_ahead = READ_AHEAD if scenario.epoch else 0
         self._loaded: dict[int, tuple[list[int], Plan]] = {}
         self._local: Samples = Counter()
-        self.dealt: Samples = Counter()
+        self.assigned: Samples = Counter()
         self._plan: Plan | None = None
         self._base = 0
 
-    def deal(self, step: int) -> float:
+    def assign(self, step: int) -> float:
         """Returns the fraction of a step that this machine computes."""
-        cut = self.dealer.cut
+        cut = self.step_sampler.cut
         for later in range(step, step + self._read_ahead + 1):
             if later not in self._loaded:
                 slot = (
@@ -94,10 +94,10 @@ class SplitData(Data):
                     if self._epoch
                     else Slot(0, later)
                 )
-                select, plan = self.dealer.deal(cut, slot)
+                select, plan = self.step_sampler.assign(cut, slot)
                 self._loaded[later] = select(cut.items), plan
         items, self._plan = self._loaded.pop(step)
-        self.dealt = Counter((step, item) for item in items)
+        self.assigned = Counter((step, item) for item in items)
         return len(items) / cut.items
 
     def forget_read_ahead(self) -> None:
@@ -105,16 +105,16 @@ class SplitData(Data):
 
     @property
     def plan(self) -> int:
-        """The number of the plan that has dealt last."""
-        return self.dealer.valid_plan(self._plan).number
+        """The number of the plan that has assigned last."""
+        return self.step_sampler.valid_plan(self._plan).number
 
     @property
     def is_idle(self) -> bool:
-        return self.dealer.is_idle(self._plan)
+        return self.step_sampler.is_idle(self._plan)
 
     def train(self, has_rounds: bool) -> None:
-        """Notes that the samples which were dealt last move the weights."""
-        (self._local if has_rounds else self.in_model).update(self.dealt)
+        """Notes that the samples which were assigned last move the weights."""
+        (self._local if has_rounds else self.in_model).update(self.assigned)
 
     def watch(self, protocol: JoinProtocol, models: dict) -> None:
         """Follows the global model, given the samples after each manifest of each run."""
@@ -156,7 +156,7 @@ class SplitData(Data):
 
     def filled(self, metadata: RoundMetadata, seconds: float) -> RoundMetadata:
         """Returns a round's metadata, given the last step's time."""
-        fraction = len(self.dealt) / self.dealer.cut.items
+        fraction = len(self.assigned) / self.step_sampler.cut.items
         local, self._local = self._local, Counter()
         self.unsent.update(local)
         number = self.plan
@@ -185,12 +185,12 @@ class ShardedData(Data):
         self._shard = Shard(identity.machine, tuple(self.work.samples))
         self._sampler: ShardingSampler | None = None
         self._at = (position[0], 0)
-        self._weights = StepWeights(self.dealer.plans[0].steps, identity.machine)
+        self._weights = StepWeights(self.step_sampler.plans[0].steps, identity.machine)
 
     def start(self, drive: Callable) -> None:
         """Reads the run's plans, and skips the batches that a checkpoint has had."""
-        drive(store_plans(self.dealer.plans))
-        self.dealer.follow(drive(read_plans(self.work)) or self.dealer.plans)
+        drive(store_plans(self.step_sampler.plans))
+        self.step_sampler.follow(drive(read_plans(self.work)) or self.step_sampler.plans)
         epoch, fetched = self.position
         self.position = (epoch, 0)
         for _ in range(fetched):
@@ -198,7 +198,7 @@ class ShardedData(Data):
         self.seen.clear()
 
     def _shard_at(self, epoch: int, index: int) -> Shard:
-        shards = shards_by_start(self._shard, tuple(self.dealer.plans), epoch)
+        shards = shards_by_start(self._shard, tuple(self.step_sampler.plans), epoch)
         return [shard for start, shard in shards.items() if start <= index][-1]
 
     def fetch(self) -> bool:
@@ -224,7 +224,7 @@ class ShardedData(Data):
 
     def step_weight(self, runner: RoundRunner) -> int:
         """Returns how many steps of the fastest machine the last batch counts for."""
-        steps = self.dealer.plan_at(*self._at).steps
+        steps = self.step_sampler.plan_at(*self._at).steps
         if steps != self._weights.steps:
             self._weights = StepWeights(steps, self._machine)
         runner.pacer.follow_ratio(steps, self.work.samples, self._machine)
@@ -245,5 +245,5 @@ class ShardedData(Data):
         lead = 2 * max(self._weights.steps) if self.is_slower else 0
         return metadata._replace(
             script=metadata.script._replace(lead=lead),
-            report=StepReport(self.dealer.plan_at(*self._at).number, seconds, unread=unread),
+            report=StepReport(self.step_sampler.plan_at(*self._at).number, seconds, unread=unread),
         )

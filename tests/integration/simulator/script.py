@@ -23,10 +23,10 @@ from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.peers import must_join
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
-from thinwire.coordination.plans.dealer import Dealer
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, Workload
 from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.coordination.plans.stored import store_plans
 from thinwire.coordination.state.phases import Phase, has_rounds
 from thinwire.coordination.store.calls import Offline, unless_stopped
@@ -146,7 +146,7 @@ class Script:
             self.shards.start(self._driver().drive)
         has_data = True
         while not self.got_sigterm and (has_data := self._fetch()):
-            fraction = self.windows.deal(self.step) if self.windows else 1.0
+            fraction = self.windows.assign(self.step) if self.windows else 1.0
             self._machine.compute_step(self.process, fraction)
             has_gradient = True
             if self.optimizer is not None and self.protocol.state.is_alone:
@@ -232,10 +232,12 @@ class Script:
         self._tracker.begins(self.step)
         self._tracker.trains("", is_alone=False)
         members = drive(arrival.first_members(self.step, 4 * self._scenario.parameters))
-        dealer = self.windows.dealer
+        step_sampler = self.windows.step_sampler
         if members and self._identity.is_elastic:
-            takers = members[: dealer.cut.capacity]
-            dealer.plans = [Plan.equal(dealer.cut.unit, takers, self._identity.machines)]
+            active_machines = members[: step_sampler.cut.capacity]
+            step_sampler.plans = [
+                Plan.equal(step_sampler.cut.unit, active_machines, self._identity.machines)
+            ]
         self._is_alone = not members
         self._tracker.trains("", self._is_alone)
         return bool(members)
@@ -279,8 +281,8 @@ class Script:
             if not self._is_alone:
                 raise
             self._was_cut_off = True
-            dealer = self.windows.dealer
-            dealer.plans = [dealer.plans[-1].only_for(self.rank)]
+            step_sampler = self.windows.step_sampler
+            step_sampler.plans = [step_sampler.plans[-1].only_for(self.rank)]
             self._tracker.trains("", is_alone=True)
             return True
         runner = self.optimizer.runner
@@ -303,7 +305,7 @@ class Script:
         # Machines that begin together have the same first gradients, and so has their mean.
         if not self._is_alone:
             self.windows.forget_read_ahead()
-        self.windows.deal(self.step)
+        self.windows.assign(self.step)
         return not (runner.applied or state.began_with_other_weights)
 
     def _step(self, has_gradient: bool) -> None:
@@ -381,7 +383,7 @@ class Script:
 
     def _plans(self) -> list[Plan]:
         if self.data is not None:
-            return self.data.dealer.plans
+            return self.data.step_sampler.plans
         shares = [1] * self._identity.machines
         if self._scenario.straggler is not None:  # As if its share could shrink no further.
             shares = [MAX_SLOWDOWN] * len(shares)
@@ -392,11 +394,11 @@ class Script:
         self._driver().drive(unless_stopped(store_plans(plans)))
 
     def _plan_for_straggler(self, protocol: JoinProtocol) -> None:
-        dealer = Dealer(self.rank)
-        dealer.follow(self._plans())
+        step_sampler = StepSampler(self.rank)
+        step_sampler.follow(self._plans())
         work = Workload([BATCH] * self._identity.machines)
         runner = self.optimizer.runner
-        planning = Planning(protocol, runner, dealer, lambda: work, self._store_plans)
+        planning = Planning(protocol, runner, step_sampler, lambda: work, self._store_plans)
         runner.on_applied.append(lambda _: planning.round_is_applied())
 
     def _watch_residual(self) -> None:

@@ -16,13 +16,13 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
-from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.coordination.state.phases import has_rounds
 from thinwire.coordination.store.driver import Driver, followed_steps
 from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
-from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import Manager, is_wanted
@@ -34,7 +34,7 @@ from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, Report, StepFrame, StepHeader
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution
-from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.drift import make_drift_check
 from thinwire.sync.state.repair import Occasion
 
 BUCKETS = 2
@@ -119,8 +119,8 @@ class SynchronousScript(Script):
     def _take_step(self) -> None:
         windows = self.windows
         self._was_in_group = self.sync is not None and self.sync.group is not None
-        windows.dealer.skims = self._target - self.step > MAX_READ_AHEAD
-        self._fraction = windows.deal(self.step)
+        windows.step_sampler.skims = self._target - self.step > MAX_READ_AHEAD
+        self._fraction = windows.assign(self.step)
         self._machine.compute_step(self.process, self._fraction)
         if self.sync is not None and self._scenario.swaps_notes:
             was_in_group = self.sync.group is not None
@@ -133,7 +133,7 @@ class SynchronousScript(Script):
             return
         if self.step >= self._target:
             self._machine.has_lost(range(self.position, self.step))
-            samples = windows.dealt if has_gradient and not windows.is_idle else Counter()
+            samples = windows.assigned if has_gradient and not windows.is_idle else Counter()
             self._train(samples)
             self.position = self.step + 1
         self.step += 1
@@ -164,17 +164,19 @@ class SynchronousScript(Script):
         driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel, self.process)
         driver.on_transfer = self._tracker.set_moving
         self._drive = driver.drive
-        dealer = self.windows.dealer
+        step_sampler = self.windows.step_sampler
         if identity.is_elastic:
             self._drive(arrival.await_first_machine())
         self._tracker.begins(self.step)
         self._tracker.trains("", is_alone=False)
         nbytes = 4 * self._scenario.parameters
-        takers = dealer.plans[-1].takers
-        members = self._drive(arrival.first_members(self.step, nbytes, takers, False))
+        active_machines = step_sampler.plans[-1].active_machines
+        members = self._drive(arrival.first_members(self.step, nbytes, active_machines, False))
         if members and identity.is_elastic:
-            takers = members[: dealer.cut.capacity]
-            dealer.plans = [Plan.equal(dealer.cut.unit, takers, identity.machines)]
+            active_machines = members[: step_sampler.cut.capacity]
+            step_sampler.plans = [
+                Plan.equal(step_sampler.cut.unit, active_machines, identity.machines)
+            ]
         local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
         network = self._machine.open_network(self.process)
         keeps_machines = self._scenario.sync == "gradients"
@@ -183,7 +185,7 @@ class SynchronousScript(Script):
             identity, self._channel, driver, network, self, local_steps, keeps_machines,
             self._scenario.min_bits, kept and Driver(kept, 0.0, None, self.process),
         )  # fmt: skip
-        self.sync = Manager(setup, dealer.plans)
+        self.sync = Manager(setup, step_sampler.plans)
         self.sync.member.transfers.on_change = self._tracker.set_transfer
         self._notes = Notes(self.rank)
         self._is_needed = True
@@ -202,7 +204,7 @@ class SynchronousScript(Script):
 
     def _call(self, method, *arguments):
         result = self._timed(method, *arguments)
-        self.windows.dealer.follow(self.sync.member.assignment.plans)
+        self.windows.step_sampler.follow(self.sync.member.assignment.plans)
         self._is_needed = self.sync.is_needed()
         return result
 
@@ -284,7 +286,7 @@ class SynchronousScript(Script):
                 weight.data.copy_(sent)
                 self.repairs += 1
         if repairs.step_ends(0) or was_skipped or left == 1:
-            self._check = check_of(self.step + 1, 0, [weight], [], self._mean.codec.sizes)
+            self._check = make_drift_check(self.step + 1, 0, [weight], [], self._mean.codec.sizes)
 
     def _exchange(self, samples: Counter) -> Counter:
         """Gives the weight the mean gradient, and returns the samples in that."""
@@ -320,7 +322,7 @@ class SynchronousScript(Script):
 
     def _report(self) -> Report:
         seconds = self._machine.step_seconds
-        unread = self.windows.dealer.take_unread(late=0, slots_per_step=1)
+        unread = self.windows.step_sampler.take_unread(late=0, slots_per_step=1)
         whole = seconds / self._fraction
         plan = self.windows.plan
         return Report(StepReport(plan, seconds, self._fraction, whole, True, unread=unread))
@@ -350,8 +352,10 @@ class SynchronousScript(Script):
     def costs(self, machines: int) -> StepCosts:
         return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
 
-    def outlook(self) -> Outlook:
-        return Outlook(self._machine.hardware.step_seconds, self._scenario.steps - self.step)
+    def estimates(self) -> TrainingEstimates:
+        return TrainingEstimates(
+            self._machine.hardware.step_seconds, self._scenario.steps - self.step
+        )
 
     def is_finite(self) -> bool:
         return are_finite([self._model.trained])

@@ -200,8 +200,8 @@ def test_two_of_five_machines_train_on_and_the_others_are_tried_again(monkeypatc
     cluster = run_of(*[Hardware(200, 1.0)] * 4, Hardware(1.4, 1.0), steps=240, window=10)
     plans = cluster.machines[0].scripts[-1].windows.plans
     first_drop = next(plan for plan in plans if plan.how == FEWER)
-    assert first_drop.takers == [0, 1]
-    assert any(len(plan.takers) > 2 for plan in plans if plan.number > first_drop.number)
+    assert first_drop.active_machines == [0, 1]
+    assert any(len(plan.active_machines) > 2 for plan in plans if plan.number > first_drop.number)
     assert_each_sample_is_taken_once(cluster)
     assert_one_model(cluster)
 

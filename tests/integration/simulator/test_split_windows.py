@@ -79,7 +79,9 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
     cluster = elastic(Fault("partition", 1, step=60, seconds=200))
     assert said(cluster, "continues alone") == 1
     assert said(cluster, "the more advanced model is kept: that of machine 0") == 2
-    assert all(each.scripts[-1].windows.plans[-1].takers == [0, 1] for each in cluster.machines)
+    assert all(
+        each.scripts[-1].windows.plans[-1].active_machines == [0, 1] for each in cluster.machines
+    )
 
 
 @pytest.mark.exhaustive

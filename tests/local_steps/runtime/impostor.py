@@ -355,9 +355,9 @@ def as_large_models(pieces: int = sharded.PIECES) -> Iterator[None]:
         patch.setattr(outcome, "LEAST_TILE", 1024)
         patch.setattr(sharded, "LEAST_PIECE", 1)
         patch.setattr(sharded, "PIECES", pieces)
-        slices.slices_of.cache_clear()
+        slices.plan_slices.cache_clear()
         yield
-    slices.slices_of.cache_clear()
+    slices.plan_slices.cache_clear()
 
 
 class OneOnDevice:

@@ -7,26 +7,27 @@ import torch
 
 import thinwire as tw
 from thinwire.algorithm import fragments
-from thinwire.algorithm.fragments import MOST, check_length
+from thinwire.algorithm.fragments import MAX_ROUND_ELEMENTS, check_length
 from thinwire.kernels import conventions
 
 
 def test_a_model_of_more_entries_than_a_round_can_move_is_told_how_to_go_on() -> None:
-    check_length([MOST], 1)
-    sizes = [MOST // 4] * 6
+    check_length([MAX_ROUND_ELEMENTS], 1)
+    sizes = [MAX_ROUND_ELEMENTS // 4] * 6
     with pytest.raises(
-        tw.ConfigError, match=f"move {MOST * 6 // 4} parameters at a time.* give fragments=4"
+        tw.ConfigError,
+        match=f"move {MAX_ROUND_ELEMENTS * 6 // 4} parameters at a time.* give fragments=4",
     ):
         check_length(sizes, 1)
     check_length(sizes, 4)
     with pytest.raises(tw.ConfigError, match="shard the model inside a site"):
-        check_length([MOST + 1, 5], 2)
+        check_length([MAX_ROUND_ELEMENTS + 1, 5], 2)
 
 
 @pytest.mark.parametrize("name", ["qsparse_local_sgd", "diloco", "qprsgd_ring"])
 def test_a_longer_model_is_trained_part_by_part(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conventions, "ENTRIES", 1000)
-    monkeypatch.setattr(fragments, "MOST", 1000)
+    monkeypatch.setattr(fragments, "MAX_ROUND_ELEMENTS", 1000)
     settings, every = {**tw.PRESETS[name](), "H": 4, "watch": tw.Watch(compare=1)}, []
     with pytest.raises(tw.ConfigError, match="give fragments=4"):
         worker(0, [600, 700, 300], settings)

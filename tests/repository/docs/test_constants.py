@@ -20,7 +20,7 @@ from thinwire.coordination.plans import planner, ratio, slowdown, streak
 from thinwire.sync.costs import choice, link
 from thinwire.sync.gradients import layout, tiles, widths
 from thinwire.sync.group import quorum
-from thinwire.sync.membership import review, verdict
+from thinwire.sync.membership import decisions, review
 from thinwire.sync.reducer import buckets, skips
 from thinwire.sync.state import repair, writer
 from thinwire.transport.peers import dialer
@@ -87,7 +87,7 @@ QUOTED = {
         f"every {repair.CHECK_INTERVAL} steps",
         f"Up to {100 * repair.TOLERANCE:g}% of the distance",
         f"at most {100 * repair.TIME_SHARE:g}% of the run's time",
-        f"needs {verdict.MAX_BREAKS} within an hour",
+        f"needs {decisions.MAX_BREAKS} within an hour",
         f"every {writer.MIN_INTERVAL:g} seconds",
         f"over {100 * writer.TIME_SHARE:g}% of the time",
         f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",

@@ -23,7 +23,7 @@ from thinwire.sync.membership import leader
 
 
 def install(awaits: int = 0, dies: int = 0) -> None:
-    deal = Session.deal
+    assign_share = Session.assign_share
     steps = 0
     LoopReplica.costs = lambda self, machines: StepCosts(3600.0, Wait(), 128)
 
@@ -45,9 +45,9 @@ def install(awaits: int = 0, dies: int = 0) -> None:
                 time.sleep(0.1)
         # Without times, no busy host changes the bits or the shares.
         session._replica.times.steps.clear()
-        return deal(session, cut, data)
+        return assign_share(session, cut, data)
 
-    Session.deal = paced
+    Session.assign_share = paced
 
 
 if __name__ == "__main__":

@@ -25,11 +25,11 @@ import json, os, time, torch, thinwire as tw
 from pathlib import Path
 from thinwire.sync.connect.session import Session
 
-def untimed(session, *given, deal=Session.deal):
+def untimed(session, *given, assign_share=Session.assign_share):
     session._replica.times.steps.clear()  # Without times, no busy host changes the shares.
-    return deal(session, *given)
+    return assign_share(session, *given)
 
-Session.deal = untimed
+Session.assign_share = untimed
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)

@@ -9,7 +9,7 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.sync.costs.choice import StepCosts
-from thinwire.sync.costs.contention import first_solo_step, solo_step_of, whole_steps_alone
+from thinwire.sync.costs.contention import first_solo_step, solo_step_role, whole_steps_alone
 from thinwire.sync.reducer.frames import Report
 from thinwire.sync.stepper.summary import Advice, StepSummary
 
@@ -83,7 +83,7 @@ def test_virtual_machines_wait_for_the_fastest_of_them_and_others_for_nobody() -
         2: report(0, 0.2, may_be_virtual=True),
         3: report(3, 0.2),
     }
-    *virtual, physical = (solo_step_of(machine, reports, 1.0) for machine in reports)
+    *virtual, physical = (solo_step_role(machine, reports, 1.0) for machine in reports)
     assert [each[:2] for each in virtual] == [(1, False), (None, True), (1, False)]
     assert physical is None
 

@@ -17,8 +17,8 @@ from thinwire.sync.gradients.layout import (
     BucketLayout,
     Budget,
     TensorShape,
+    assign_tiles,
     buffer_order,
-    deal_tiles,
     planned_bits,
     shapes_of,
 )
@@ -207,7 +207,7 @@ def test_the_shards_of_any_model_cover_each_element_once(sides, bits, owners) ->
     budget = Budget.of(shapes, bits)
     layout = BucketLayout.of(ordered, budget)
     spans = []
-    for blocks in deal_tiles(layout, dict.fromkeys(range(owners), 0)).values():
+    for blocks in assign_tiles(layout, dict.fromkeys(range(owners), 0)).values():
         shard = layout.shard(blocks)
         assert shard.blocks == len(blocks)
         spans.append((BLOCK * shard.dense.start, BLOCK * len(shard.dense)))

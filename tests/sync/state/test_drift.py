@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from thinwire.sync.reducer.checksums import checksum_of_tensors
-from thinwire.sync.state.drift import check_of, drift_in
+from thinwire.sync.state.drift import drift_in, make_drift_check
 
 WEIGHT = torch.randn(40, 30, generator=torch.Generator().manual_seed(0))
 MASK = torch.full((4, 4), -torch.inf).triu(1)
 
 
 def check(weight=WEIGHT, sizes=WEIGHT, buffer=MASK):
-    return check_of(1, 0, [weight, torch.empty(0)], [buffer, torch.arange(3)], sizes)
+    return make_drift_check(1, 0, [weight, torch.empty(0)], [buffer, torch.arange(3)], sizes)
 
 
 def test_a_bit_up_does_not_hide_a_bit_down() -> None:

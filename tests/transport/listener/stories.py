@@ -34,7 +34,7 @@ def work(root: Path, url: str, rank: int, wait: float | None) -> None:
     if rank == 2:
         with loading_grpc():
             from thinwire.transport.listener import store
-        store.FAR = store.LARGE = 0  # It uses lanes.
+        store.LANES_MIN_RTT = store.LANES_MIN_BYTES = 0  # It uses lanes.
     torch.manual_seed(os.getpid())
     model, end = torch.nn.Linear(16, 4), root / "end"
     group = tw.Bucket(url, rank, N, wait, every=3, key=root / "key", patience=120)

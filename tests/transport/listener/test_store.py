@@ -64,7 +64,7 @@ class Served:
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
     monkeypatch.setattr(
-        "thinwire.transport.listener.store.FAR", 0
+        "thinwire.transport.listener.store.LANES_MIN_RTT", 0
     )  # Every large object opens lanes.
     yield (served := Served(tmp_path))
     served.listener.close()
@@ -371,7 +371,7 @@ def test_mistakes_are_named(
 
 @pytest.mark.parametrize(("narrow", "lanes"), [(0, 4), (1e15, 1)])
 def test_only_a_link_with_bandwidth_gets_lanes(served, monkeypatch, narrow, lanes) -> None:
-    monkeypatch.setattr("thinwire.transport.listener.store.NARROW", narrow)
+    monkeypatch.setattr("thinwire.transport.listener.store.LANES_MIN_BANDWIDTH", narrow)
     store = served.client()
     for size in (20_000, 200_000):
         assert store.create(str(size), bytes(size))

@@ -357,7 +357,7 @@ class EdgeGossip(Stepping):
             reader = ctx.reader(body, j)
             if kind is Kind.REFUSAL:
                 raise decode_abort(reader, ctx.round)
-            key = ctx.key_of(j).of_part(ctx.rank)
+            key = ctx.compression_key(j).of_part(ctx.rank)
             sent = C.decompress(unpack(reader, C, ctx.spans, key, ctx.device))
             reader.end()
             their_replica = state.get(f"theirs/{j}", state["start"]) - sent

@@ -219,7 +219,7 @@ def check_kept(
         )
 
 
-def kept_of(length: int, k: int | None, density: float | None, width: int | None) -> int:
+def count_kept(length: int, k: int | None, density: float | None, width: int | None) -> int:
     """Returns the number of kept elements in a group.
 
     Args:
@@ -230,9 +230,9 @@ def kept_of(length: int, k: int | None, density: float | None, width: int | None
             takes no more bytes than a sparse encoding. None disables this.
 
     Example:
-        >>> kept_of(64, 1000, None, None), kept_of(7850, None, 0.01, None)
+        >>> count_kept(64, 1000, None, None), count_kept(7850, None, 0.01, None)
         (64, 78)
-        >>> kept_of(1024, 1000, None, 1)
+        >>> count_kept(1024, 1000, None, 1)
         1024
     """
     kept = min(length, k if k is not None else max(1, round((density or 0.0) * length)))

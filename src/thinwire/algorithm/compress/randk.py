@@ -9,7 +9,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.algorithm.compress.base import SELECTION, Quantizer, Sparsifier
-from thinwire.algorithm.compress.layout import Layout, Scope, check_kept, kept_of
+from thinwire.algorithm.compress.layout import Layout, Scope, check_kept, count_kept
 from thinwire.base import host
 from thinwire.base.rng import Key
 
@@ -65,7 +65,7 @@ class RandK(Sparsifier):
 
     def count(self, length: int, width: int) -> int:
         # Without index bytes a sparse group is never larger than a dense one.
-        return kept_of(length, self.k, self.density, None)
+        return count_kept(length, self.k, self.density, None)
 
     def select(self, u: Tensor, at: Layout, key: Key) -> Tensor:
         words = key.shared().draw(SELECTION).words

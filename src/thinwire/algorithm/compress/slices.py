@@ -106,7 +106,7 @@ def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
 
 
 @lru_cache(maxsize=4096)
-def slices_of(
+def plan_slices(
     C: Compressor, spans: Spans, max_bytes: int | None, N: int, vectors: bool = False
 ) -> tuple[tuple[Slice, ...], ...]:
     """Returns the slices of each run of tensors with one compressor.
@@ -122,7 +122,7 @@ def slices_of(
     Example:
         >>> from thinwire import TopK
         >>> spans = Spans(("a", "b", "c"), ((900,), (50,), (50,)))
-        >>> [(s.low, s.high, s.first) for s in slices_of(TopK(density=0.1), spans, 500, 2)[0]]
+        >>> [(s.low, s.high, s.first) for s in plan_slices(TopK(density=0.1), spans, 500, 2)[0]]
         [(0, 900, 0), (900, 1000, 90)]
     """
     runs = C.runs(spans) if isinstance(C, ByTensor) else (Run(0, C, 0, slice(0, spans.d), spans),)

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 from thinwire.algorithm.compress.base import Chain, Compressor
 from thinwire.algorithm.compress.by_tensor import ByTensor
-from thinwire.algorithm.compress.layout import kept_of
+from thinwire.algorithm.compress.layout import count_kept
 from thinwire.algorithm.compress.topk import TopK
 from thinwire.base.schedules import FLUSH_SMALL, SHORT_WARM_UP
 
@@ -30,7 +30,7 @@ class LimitedTopK(TopK):
     unlimited: float = 1.0
 
     def count(self, length: int, width: int) -> int:
-        protected = min(MIN_ENTRIES, kept_of(length, None, self.unlimited, None))
+        protected = min(MIN_ENTRIES, count_kept(length, None, self.unlimited, None))
         return max(super().count(length, width), protected)
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.algorithm.compress.base import Sparsifier
-from thinwire.algorithm.compress.layout import Layout, Scope, check_kept, kept_of
+from thinwire.algorithm.compress.layout import Layout, Scope, check_kept, count_kept
 from thinwire.base.rng import Key
 from thinwire.kernels import MarkedVector, PendingUpdate
 
@@ -65,7 +65,7 @@ class TopK(Sparsifier):
         return True
 
     def count(self, length: int, width: int) -> int:
-        return kept_of(length, self.k, self.density, width if self.small_dense else None)
+        return count_kept(length, self.k, self.density, width if self.small_dense else None)
 
     def select(self, u: Tensor, at: Layout, key: Key) -> Tensor:
         return kernels.active(u.device).topk(u, at.groups, at.counts)

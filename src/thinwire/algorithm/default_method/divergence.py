@@ -16,11 +16,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from thinwire.algorithm.default_method.sample import FEWEST, PerTensor, Sample, Values
+from thinwire.algorithm.default_method.sample import MIN_ELEMENTS, PerTensor, Sample, Values
 
-EVERY = 5
+CHECK_INTERVAL = 5
 """The number of a tensor's rounds between checks. It is odd, to reveal a swing in every round."""
-LARGE, LARGE_ALONE = 0.2, 2.0
+MIN_GROWTH_SIZE, MIN_GROWTH_SIZE_SMALL_TENSOR = 0.2, 2.0
 """The size from which doublings count, and the same for tensors with few elements. Single scales
 and biases are often larger, and erratic."""
 SMALL = 0.02
@@ -80,12 +80,15 @@ class Trend:
             steps: the approximate number of local steps per round.
         """
         size, move = sample.rms(values), sample.rms(values - self.values)
-        has_many_elements = sample.sizes >= min(FEWEST, sample.sizes.max())
-        base = np.maximum(2 * self.first, np.where(has_many_elements, LARGE, LARGE_ALONE))
+        has_many_elements = sample.sizes >= min(MIN_ELEMENTS, sample.sizes.max())
+        base = np.maximum(
+            2 * self.first,
+            np.where(has_many_elements, MIN_GROWTH_SIZE, MIN_GROWTH_SIZE_SMALL_TENSOR),
+        )
         level = np.maximum(self.level, np.log2((size / base).clip(min=0.5)))
         doubled, grows = self._doublings(level, round)
         typical_size = max(SMALL, float(np.sqrt(np.average(size**2, weights=sample.sizes + 1))))
-        limit = WILD * max(1.0, EVERY * steps / STEPS) ** 0.5
+        limit = WILD * max(1.0, CHECK_INTERVAL * steps / STEPS) ** 0.5
         has_swung = has_many_elements & (
             move > limit * np.maximum(size, self.first).clip(min=typical_size)
         )

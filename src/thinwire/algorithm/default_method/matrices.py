@@ -50,7 +50,7 @@ def is_stack(shape: tuple[int, ...], convolution: bool) -> bool:
     return not convolution and prod(shape[:-2]) > 1 and not _are_narrow(*shape[-2:])
 
 
-def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
+def split_into_tiles(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
     """Splits (..., r, c) into views of at most `tile` by 4 `tile` elements, short side first."""
     wide = matrices if matrices.shape[-2] <= matrices.shape[-1] else matrices.mT
     row_tiles, column_tiles = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))

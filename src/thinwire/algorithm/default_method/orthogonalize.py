@@ -21,7 +21,7 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from thinwire.algorithm.default_method.matrices import TILE, tiles_of
+from thinwire.algorithm.default_method.matrices import TILE, split_into_tiles
 from thinwire.algorithm.default_method.sample import TINY
 from thinwire.base import host
 from thinwire.kernels.polar import orthogonalized
@@ -54,7 +54,7 @@ def orthogonalize(
     X = _orthogonal_bands(M, device)
     size = _norms(M)
     blends = (size / _norms(start)).div_(LARGE_MOVE).clamp_(MIN_BLEND, 1.0)
-    blends.mul_(factors_of(weights, M.device))
+    blends.mul_(broadcast_factors(weights, M.device))
     minus_rms = size.div_(-sqrt(M[0].numel()))
     inlier_mask = torch.abs(M, out=_empty_like(M)).div_(minus_rms).add_(OUTLIER).clamp_(0.0, 1.0)
     X.mul_(inlier_mask)
@@ -85,9 +85,9 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
     wide = matrices if matrices.shape[1] <= matrices.shape[2] else matrices.mT
     if matrices.device.type != "cpu" and wide.shape[1] % TILE == 0:
         # The same bands, but batched over vertically adjacent tiles, to save kernel launches.
-        yield from tiles_of(torch.unflatten(wide, 1, (-1, max(BAND, TILE // BANDS))))
+        yield from split_into_tiles(torch.unflatten(wide, 1, (-1, max(BAND, TILE // BANDS))))
         return
-    for tile in tiles_of(matrices):
+    for tile in split_into_tiles(matrices):
         count = min(BANDS, -(-tile.shape[1] // BAND))
         rows, longer = divmod(tile.shape[1], count)
         if cut := longer * (rows + 1):
@@ -95,7 +95,7 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
         yield torch.unflatten(tile[:, cut:], 1, (count - longer, rows))
 
 
-def factors_of(numbers: list[float], device: torch.device) -> Tensor:
+def broadcast_factors(numbers: list[float], device: torch.device) -> Tensor:
     """Returns a tensor that broadcasts one factor over each of b matrices."""
     if len(set(numbers)) == 1:
         return host.float_(numbers[0])  # This needs no copy to the device.

@@ -18,9 +18,9 @@ PerTensor = NDArray[np.float64]
 """One number for each tensor, along the last axis."""
 TINY = 1e-30
 """Keeps a divisor above zero."""
-EACH, TOTAL, FEWEST = 1024, 1 << 19, 64
-"""The number of sampled elements per tensor is EACH. In a model with many tensors it is smaller, to
-stay near TOTAL, but at least FEWEST."""
+ELEMENTS_PER_TENSOR, TOTAL_ELEMENTS, MIN_ELEMENTS = 1024, 1 << 19, 64
+"""The number of sampled elements per tensor is ELEMENTS_PER_TENSOR. In a model with many
+tensors it is smaller, to stay near TOTAL_ELEMENTS, but at least MIN_ELEMENTS."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +50,9 @@ class Sample:
         """Returns the sample of these tensors; for shards, the sample of the whole tensors."""
         shares = spans.shares or [(0, size, size) for size in spans.sizes]
         low, high, sizes = np.array(shares, dtype=np.int64).reshape(-1, 3).T
-        counts = sizes.clip(1, max(FEWEST, min(EACH, TOTAL // max(1, len(sizes)))))
+        counts = sizes.clip(
+            1, max(MIN_ELEMENTS, min(ELEMENTS_PER_TENSOR, TOTAL_ELEMENTS // max(1, len(sizes))))
+        )
         t = np.repeat(np.arange(len(sizes)), counts)
         k = np.arange(len(t)) - (counts.cumsum() - counts)[t]
         first, end = (n * sizes[t] // counts[t] for n in (k, k + 1))

@@ -21,7 +21,11 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.default_method.lookahead import STABLE_STEP_SIZE
-from thinwire.algorithm.default_method.orthogonalize import factors_of, keep_only, orthogonalize
+from thinwire.algorithm.default_method.orthogonalize import (
+    broadcast_factors,
+    keep_only,
+    orthogonalize,
+)
 from thinwire.base import flat, host, piecewise
 from thinwire.base.batches import batches_of, change_each
 from thinwire.base.private_apis.torch import copy_each
@@ -278,17 +282,17 @@ def _write_batch(
     """Scales the updates and writes them to `outputs`; with `leads`, moves each tensor ahead."""
     start, learned, moved = stacks
     step_sizes = [t.coefficients.step_size for t in batch]
-    update = learned.mul_(factors_of(step_sizes, start.device))
+    update = learned.mul_(broadcast_factors(step_sizes, start.device))
     if decay := batch[0].decay:
         # A step size under 1 also shortens the decay, which would otherwise pull the optimum
         # towards zero.
         decays = [decay * min(1.0, size) for size in step_sizes]
-        keep_only(update.add_(start * factors_of(decays, start.device)), moved)
+        keep_only(update.add_(start * broadcast_factors(decays, start.device)), moved)
     shape = (len(batch), *batch[0].end.shape)
     pairs = zip(batch, update.view(shape).unbind(), strict=True)
     copy_each([outputs[t] for t in batch], [u if t.rows is None else t.rows(u) for t, u in pairs])
     if leads:
-        lookaheads = factors_of([-t.coefficients.lookahead for t in batch], start.device)
+        lookaheads = broadcast_factors([-t.coefficients.lookahead for t in batch], start.device)
         ahead = update.mul_(lookaheads).add_(start).view(shape)
         _write_ends(batch, ahead)
 

@@ -158,7 +158,7 @@ def posts(replies: dict[int, Bytes], ctx: RoundContext) -> tuple[Send, ...]:
     return tuple(Send(rank, frame, max_reply_bytes(ctx)) for rank, frame in replies.items())
 
 
-KEPT = ("x", "version", "touched", "clock", "due", "spoken", "heard")
+CHECKPOINT_KEYS = ("x", "version", "touched", "clock", "due", "spoken", "heard")
 """The checkpoint keys of the first fields of a `Desk`, in order."""
 OUTER = "master/outer/"
 
@@ -212,7 +212,7 @@ class Desk:
             )
         outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
         x, version, touched, clock, due, rounds, versions = (
-            state[f"master/{name}"] for name in KEPT
+            state[f"master/{name}"] for name in CHECKPOINT_KEYS
         )
         return Desk(x, version, touched, clock, due, rounds, versions, outer_state)
 
@@ -228,7 +228,9 @@ class Desk:
             self.rounds,
             self.versions,
         )
-        return {f"master/{name}": t for name, t in zip(KEPT, fields, strict=True)} | outer
+        return {
+            f"master/{name}": t for name, t in zip(CHECKPOINT_KEYS, fields, strict=True)
+        } | outer
 
     def tick(self, called: bool) -> Desk:
         """Returns the state one local step later. A `sync()` call does not advance the clock."""

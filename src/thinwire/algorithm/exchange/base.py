@@ -421,5 +421,5 @@ def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryvie
 
 def add(total: Tensor, reader: Reader, rank: int, ctx: RoundContext, share: float = 1.0) -> None:
     """Reads a rank's update, and adds `share` times that update to `total` in place."""
-    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device)
+    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.compression_key(rank), ctx.device)
     ctx.compressor.accumulate(total, payload, share)

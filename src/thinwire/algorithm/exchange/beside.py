@@ -44,14 +44,14 @@ def note_beside(
         _read_note(peer_frame, rank, len(local_note), ctx)
         for rank, peer_frame in zip(peers, frames, strict=True)
     ]
-    return result, largest_of([local_note, *notes])
+    return result, elementwise_max([local_note, *notes])
 
 
-def largest_of(notes: Sequence[Sequence[int]]) -> list[int]:
+def elementwise_max(notes: Sequence[Sequence[int]]) -> list[int]:
     """Returns the element-wise maximum of the notes.
 
     Example:
-        >>> largest_of([[0, -5], [1, -7]])
+        >>> elementwise_max([[0, -5], [1, -7]])
         [1, -5]
     """
     return [max(numbers) for numbers in zip(*notes, strict=True)]

@@ -31,9 +31,9 @@ from thinwire.transport.ranks.base import CommCoroutine, CommStep
 
 FEWEST = 3
 """The minimum number of updates for a bound. With only two, either update could be the outlier."""
-MOST = 1e6
+MAX_BOUND = 1e6
 """The largest accepted bound. Use None to disable the bound."""
-HELD = 0.5
+OUTLIER_SHARE = 0.5
 """An update whose share is below this threshold was far too large. With a bound of 1, many good
 updates have a share slightly below 1."""
 SMALLER = 2.0**-64
@@ -53,14 +53,14 @@ class DropAbove(Value):
             1.25, since the norms of good updates vary, too.
 
     Example:
-        >>> shares_of([1.0, 2.0, 3.0, 5.0], DropAbove(2.0))
+        >>> bounded_shares([1.0, 2.0, 3.0, 5.0], DropAbove(2.0))
         (1.0, 1.0, 1.0, 0.0)
     """
 
     times: float
 
     def __post_init__(self) -> None:
-        in_range(self, "times", self.times, 1.25, MOST)
+        in_range(self, "times", self.times, 1.25, MAX_BOUND)
 
 
 Bound = float | DropAbove
@@ -69,7 +69,7 @@ Bound = float | DropAbove
 def check_bound(owner: object, bound: Bound | None) -> None:
     """Raises a ConfigError unless `bound` is a valid bound or None."""
     if bound is not None and not isinstance(bound, DropAbove):
-        in_range(owner, "bound", bound, 1.0, MOST)
+        in_range(owner, "bound", bound, 1.0, MAX_BOUND)
 
 
 def check_workers(owner: object, bound: Bound | None, N: int) -> None:
@@ -81,7 +81,7 @@ def check_workers(owner: object, bound: Bound | None, N: int) -> None:
         )
 
 
-def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
+def bounded_shares(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
     """Returns each update's share, from 0 to 1, rounded to float32.
 
     Args:
@@ -90,19 +90,19 @@ def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
         bound: the maximum norm of an update, as a multiple of the median norm.
 
     Example:
-        >>> shares_of([1.0, 2.0, 4.0, 0.0], 1.0)
+        >>> bounded_shares([1.0, 2.0, 4.0, 0.0], 1.0)
         (1.0, 1.0, 0.5, 1.0)
     """
     if sum(norm > 0 for norm in norms) < FEWEST:
         return (1.0,) * len(norms)
     if isinstance(bound, DropAbove):
-        max_norm = bound.times * median_of(norms)
+        max_norm = bound.times * positive_median(norms)
         return tuple(float(n <= max_norm) for n in norms)
-    max_norm = bound * median_of(norms)
+    max_norm = bound * positive_median(norms)
     return tuple(1.0 if n <= max_norm or not n else float(host.float_(max_norm / n)) for n in norms)
 
 
-def median_of(values: Iterable[float]) -> float:
+def positive_median(values: Iterable[float]) -> float:
     """Returns the median of the positive values; for an even count, the lower middle value.
 
     So even if half of the workers send oversized updates, the median comes from an ordinary worker.
@@ -111,10 +111,12 @@ def median_of(values: Iterable[float]) -> float:
     return positive[(len(positive) - 1) // 2] if positive else 0.0
 
 
-def norm_of(payload: Payload, C: Compressor) -> float:
+def payload_norm(payload: Payload, C: Compressor) -> float:
     """Returns |C(u)|, the same on all devices."""
     if isinstance(C, ByTensor):
-        return math.sqrt(sum(norm_of(part, run.compressor) ** 2 for run, part in C.parts(payload)))
+        return math.sqrt(
+            sum(payload_norm(part, run.compressor) ** 2 for run, part in C.parts(payload))
+        )
     return l2(C.values(payload))
 
 

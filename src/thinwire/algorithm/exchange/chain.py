@@ -46,7 +46,7 @@ TINY = 256
 LONGEST = 64
 """A tree replaces the chain if there are more ranks than both this limit and the number of pieces.
 Such a chain would spend most of its time waiting."""
-TOGETHER = 1 << 25
+MAX_BROADCAST_BYTES = 1 << 25
 """The maximum total size in bytes of the tensors that are concatenated into one broadcast."""
 
 
@@ -107,7 +107,7 @@ def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCor
     batches: list[list[Tensor]] = []
     size = 0
     for tensor in tensors:
-        if not batches or size + tensor.nbytes > TOGETHER:
+        if not batches or size + tensor.nbytes > MAX_BROADCAST_BYTES:
             batches, size = [*batches, []], 0
         batches[-1].append(tensor.detach())
         size += tensor.nbytes

@@ -92,7 +92,7 @@ def hello(
     }
 
 
-def release_of(hello: Info) -> str:
+def sender_version(hello: Info) -> str:
     """Returns the version of thinwire that wrote a hello, as one short line."""
     return one_line(str(hello.get("release") or hello.get("thinwire")).partition(" ")[0], 80)
 
@@ -102,8 +102,8 @@ def other_version(mine: Info, theirs: Info) -> str | None:
     if mine.get("thinwire") == theirs.get("thinwire"):
         return None
     return (
-        f"the version of thinwire: {release_of(theirs)} against {release_of(mine)}, whose frames "
-        "or arithmetic differ; install one version everywhere"
+        f"the version of thinwire: {sender_version(theirs)} against {sender_version(mine)}, "
+        "whose frames or arithmetic differ; install one version everywhere"
     )
 
 
@@ -111,7 +111,7 @@ def note_releases(local_hello: Info, hellos: dict[str, Info]) -> None:
     """Logs which of the named workers run a different but compatible release."""
     for name, info in hellos.items():
         if "thinwire" in info and other_version(local_hello, info) is None:
-            note_release(name, release_of(info))
+            note_release(name, sender_version(info))
 
 
 @lru_cache(maxsize=1024)  # Logs only once, although an elastic group compares in every round.
@@ -197,7 +197,7 @@ def decide(
         raise FrameError(
             f"frame from rank {ROOT}, {where}: cannot read the result of comparing the ranks"
         )
-    return checked_verdict(decision)
+    return checked_decision(decision)
 
 
 def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
@@ -210,7 +210,7 @@ def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
     return judged
 
 
-def checked_verdict(decision: Info) -> Info:
+def checked_decision(decision: Info) -> Info:
     """Returns the decision, or raises a FrameError if a `strict` judge could not reach one."""
     if "unreadable" in decision:
         raise FrameError(f"the ranks cannot be compared: {decision['unreadable']}")

@@ -92,7 +92,7 @@ class RoundContext:
         """Builds this worker's frame from a body, which may be given in several pieces."""
         return seal_pooled(kind, self.address(self.rank), *body)
 
-    def key_of(self, rank: int) -> Key:
+    def compression_key(self, rank: int) -> Key:
         """Returns the random key with which `rank` compressed its message."""
         return replace(self.key, rank=rank)
 

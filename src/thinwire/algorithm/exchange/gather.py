@@ -23,12 +23,12 @@ from thinwire.algorithm.exchange.base import (
 )
 from thinwire.algorithm.exchange.bound import (
     Bound,
+    bounded_shares,
     check_bound,
     check_workers,
     kept_share,
-    norm_of,
     noted,
-    shares_of,
+    payload_norm,
 )
 from thinwire.algorithm.exchange.context import RoundContext
 from thinwire.algorithm.exchange.failure import ModelChanged
@@ -165,8 +165,8 @@ class Inbox:
         # Computing norms decodes the values, so first wait for the device to validate the bodies.
         settle(self._unchecked)
         self._unchecked, C = [], self.codec.ctx.compressor
-        norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
-        return shares_of(norms, bound)
+        norms = [payload_norm(update.payload, C) for _, update in sorted(self.updates.items())]
+        return bounded_shares(norms, bound)
 
     def outcome(self, u: Pending, sent_update: Update | None, bound: Bound | None) -> Outcome:
         """Returns the round's outcome for a worker, once all updates are known to be valid.

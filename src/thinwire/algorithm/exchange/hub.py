@@ -46,7 +46,7 @@ from thinwire.algorithm.serialization.frame import (
     Address,
     Kind,
     address_of,
-    kind_of,
+    peek_kind,
     unseal,
 )
 from thinwire.algorithm.serialization.update import Update
@@ -328,7 +328,7 @@ class Hub(Exchange):
         u = self.feedback.unsent(delta, state)
         frame, sent_update = Codec(ctx, 1).message(u)
         send = Send(HUB, frame, max_update_bytes(ctx))
-        if kind_of(frame) == Kind.ALARM:
+        if peek_kind(frame) == Kind.ALARM:
             # The hub logs the alarm, and continues without this worker.
             yield from sendrecv((send,))
             raise NonFiniteError(

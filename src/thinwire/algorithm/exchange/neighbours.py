@@ -43,8 +43,8 @@ from thinwire.algorithm.serialization.frame import (
     HEADER,
     REPAIR_PART,
     Kind,
-    kind_of,
     part_of,
+    peek_kind,
     seal,
     unseal,
 )
@@ -201,7 +201,7 @@ def mix(
     payload, frame, error = _encode_message(
         v, ctx, silent, requests_repair, v if beside is None else beside
     )
-    max_bytes, receivers = max_message_bytes(ctx, repair is not None), receivers_of(ctx, topology)
+    max_bytes, receivers = max_message_bytes(ctx, repair is not None), receiver_ranks(ctx, topology)
     frames_to: dict[int, Bytes] = dict.fromkeys(receivers, frame)
     if repair is not None and error is None:
         frames_to |= repair.with_replica(frame, ctx)
@@ -243,7 +243,7 @@ def _mix_received(
                 replicas[j] = host.to_device(reader.floats(ctx.spans.d, "replica"), ctx.device)
             payload = None
             if kind in WITH_PAYLOAD:
-                payload = unpack(reader, C, ctx.spans, ctx.key_of(j), ctx.device)
+                payload = unpack(reader, C, ctx.spans, ctx.compression_key(j), ctx.device)
             reader.end(unchecked)
             if kind is Kind.REPAIR_REQUEST:
                 requesters.append(j)
@@ -291,7 +291,7 @@ def leftwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
     return sorted(ranks, key=lambda j: (rank - j) % N)
 
 
-def receivers_of(ctx: RoundContext, topology: Topology) -> tuple[int, ...]:
+def receiver_ranks(ctx: RoundContext, topology: Topology) -> tuple[int, ...]:
     """Returns the ranks that this worker sends to in this round."""
     return topology.listeners(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
 
@@ -397,7 +397,7 @@ class ReplicaRepair:
         if not self.asked:
             return {}
         at = ctx.address(ctx.rank, REPAIR_PART)
-        with_replica = seal(Kind(kind_of(frame)), at, host.bytes_of(self.replica), frame[HEADER:])
+        with_replica = seal(Kind(peek_kind(frame)), at, host.bytes_of(self.replica), frame[HEADER:])
         return dict.fromkeys(self.asked, with_replica)
 
     def has_replica(self, frame: Bytes) -> bool:
@@ -513,11 +513,11 @@ def propagate_abort(
             frame = round_ctx.seal(Kind.REFUSAL, encode_abort(reason))
             sends += (
                 Send(receiver, frame, max_bytes)
-                for receiver in receivers_of(round_ctx, topology)
+                for receiver in receiver_ranks(round_ctx, topology)
                 if receiver not in informed
             )
         informed = informed.union(
-            *(receivers_of(replace(round_ctx, rank=i), topology) for i in informed)
+            *(receiver_ranks(replace(round_ctx, rank=i), topology) for i in informed)
         )
         if round >= ctx.round and len(informed) == ctx.N:
             break

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from thinwire.algorithm.compress.pending import Pending
-from thinwire.algorithm.compress.slices import slice_bytes, slices_of
+from thinwire.algorithm.compress.slices import plan_slices, slice_bytes
 from thinwire.algorithm.exchange.auto import Auto
 from thinwire.algorithm.exchange.base import Exchange, max_update_bytes, unseal_update
-from thinwire.algorithm.exchange.bound import Bound, kept_share, norm_of, noted, shares_of
+from thinwire.algorithm.exchange.bound import Bound, bounded_shares, kept_share, noted, payload_norm
 from thinwire.algorithm.exchange.context import RoundContext, tensor_name
 from thinwire.algorithm.exchange.gather import Gather
 from thinwire.algorithm.exchange.outcome import Outcome, Result, checked_mean
@@ -180,8 +180,8 @@ class _Listed:
         ctx, spans = self._ctx, sender_sharding.spans(number)
         # The memory budget follows the size of this rank's shard, even if the part is larger.
         held = self._N * max(1, spans.d // max(1, ctx.spans.d))
-        slices = slices_of(ctx.compressor, spans, slice_bytes(ctx.spans.d, ctx.device), self._N)
-        reader, key = ctx.reader(body, rank), replace(ctx.key_of(rank), shard=number)
+        slices = plan_slices(ctx.compressor, spans, slice_bytes(ctx.spans.d, ctx.device), self._N)
+        reader, key = ctx.reader(body, rank), replace(ctx.compression_key(rank), shard=number)
         update = read_update(reader, ctx.compressor, spans, key, ctx.device, slices, held)
         reader.end(self._unchecked)
         return update
@@ -192,7 +192,7 @@ class _Listed:
         settle(self._unchecked)
         self._unchecked, C = [], self._ctx.compressor
         return [
-            (*rank_and_part, norm_of(part.payload, C))
+            (*rank_and_part, payload_norm(part.payload, C))
             for rank_and_part, part in self._parts.items()
         ]
 
@@ -209,4 +209,4 @@ def _shares(
     norms = {(rank, part): norm for rank_norms in norms_by_rank for rank, part, norm in rank_norms}
     # Sum exactly, since workers that are sharded differently see the parts in a different order.
     squares = (math.fsum(n * n for (r, _), n in norms.items() if r == rank) for rank in listed)
-    return shares_of(list(map(math.sqrt, squares)), bound)
+    return bounded_shares(list(map(math.sqrt, squares)), bound)

@@ -31,7 +31,13 @@ from thinwire.algorithm.exchange.failure import (
 )
 from thinwire.algorithm.exchange.updates import Codec
 from thinwire.algorithm.serialization.body import Reader, as_bytes
-from thinwire.algorithm.serialization.frame import FREE_PARTS, HEADER, LARGE, Kind, unseal
+from thinwire.algorithm.serialization.frame import (
+    FREE_PARTS,
+    HEADER,
+    LARGE_FRAME_BYTES,
+    Kind,
+    unseal,
+)
 from thinwire.algorithm.serialization.update import Update
 from thinwire.base import host
 from thinwire.base.host import Bytes
@@ -43,7 +49,7 @@ AHEAD = 16
 """The number of upcoming receives that each step announces, so that a transport can start early."""
 FAR_AHEAD = 256
 """Replaces `AHEAD` on a high-latency link, where only announced frames arrive in one round trip."""
-HELD = 2
+UPDATES_PER_ELEMENT = 2
 """The approximate number of updates per element that a rank holds at the end of a round."""
 
 
@@ -71,7 +77,7 @@ class Piece:
     @cached_property
     def codec(self) -> Codec:
         """The codec for this piece's frames."""
-        return Codec(self.ctx, HELD, sliced=False)
+        return Codec(self.ctx, UPDATES_PER_ELEMENT, sliced=False)
 
     def of(self, u: Pending) -> Pending:
         """Returns this piece's elements of the whole vector u."""
@@ -137,7 +143,7 @@ def is_heavy(max_bytes: int, d: int) -> bool:
 
     Freeing costs a short wait, which is not worthwhile below half a byte per element.
     """
-    return max_bytes >= LARGE and 2 * max_bytes > d
+    return max_bytes >= LARGE_FRAME_BYTES and 2 * max_bytes > d
 
 
 class RecvQueue:

@@ -68,7 +68,7 @@ def median_of_layers(layers_by_rank: Sequence[Layers]) -> Layers:
     return medians
 
 
-def rule_of(exchange: object) -> Rule:
+def statistics_rule(exchange: object) -> Rule:
     """Returns the median rule if the exchange bounds each worker's update, else the mean rule."""
     return mean_of_layers if getattr(exchange, "bound", None) is None else median_of_layers
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from thinwire import kernels
 from thinwire.algorithm.compress import Codes, Compressor, Payload
 from thinwire.algorithm.compress.pending import Pending
-from thinwire.algorithm.compress.slices import Collected, Slice, select, slice_bytes, slices_of
+from thinwire.algorithm.compress.slices import Collected, Slice, plan_slices, select, slice_bytes
 from thinwire.algorithm.exchange.context import RoundContext
 from thinwire.algorithm.exchange.failure import (
     NONFINITE_BODY,
@@ -43,10 +43,10 @@ class Codec:
     sliced: bool = True
 
     def slices(self, vectors: bool = False) -> tuple[tuple[Slice, ...], ...]:
-        """Returns the slices of each run of tensors with one compressor; see `slices_of`."""
+        """Returns the slices of each run of tensors with one compressor; see `plan_slices`."""
         ctx = self.ctx
         max_bytes = slice_bytes(ctx.spans.d, ctx.device, vectors) if self.sliced else None
-        return slices_of(ctx.compressor, ctx.spans, max_bytes, self.held, vectors)
+        return plan_slices(ctx.compressor, ctx.spans, max_bytes, self.held, vectors)
 
     def message(self, u: Pending) -> tuple[Bytes, Update | None]:
         """Returns the frame and update for C(u), or an ALARM or CHANGED frame and None."""
@@ -74,7 +74,7 @@ class Codec:
     def read(self, reader: Reader, rank: int) -> Update:
         """Reads the update of `rank` from the reader's current position; see `read_update`."""
         ctx = self.ctx
-        settings = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
+        settings = ctx.compressor, ctx.spans, ctx.compression_key(rank), ctx.device
         return read_update(reader, *settings, self.slices(), self.held)
 
     def _at_once(

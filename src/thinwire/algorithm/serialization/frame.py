@@ -26,7 +26,7 @@ _START = struct.Struct("<2sBBIIHHIH")
 CHECKED = _START.size
 """Bytes of the header that the checksum covers, together with the body."""
 MAX_BODY = (1 << 48) - 1
-LARGE = 1 << 20
+LARGE_FRAME_BYTES = 1 << 20
 """From this many bytes on, allocating new memory costs more than filling it."""
 FREE_PARTS = 0xFFE0
 """Parts below this number are for pieces of the parameters; the others have fixed meanings."""
@@ -116,7 +116,7 @@ def seal(kind: Kind, address: Address, *body: Bytes) -> bytes:
 def seal_pooled(kind: Kind, address: Address, *body: Bytes) -> Bytes:
     """Returns the same frame as `seal`; one of 1 MiB or more uses memory that is reused later."""
     n = HEADER + sum(len(piece) for piece in body)
-    if n < LARGE:
+    if n < LARGE_FRAME_BYTES:
         return seal(kind, address, *body)
     # The body starts on a cache line, so that its values can be read in place.
     frame, offset = large(n + LINE)[-HEADER % LINE :][:n].data, 0
@@ -161,7 +161,7 @@ def length(header: Bytes) -> int:
     return HEADER + int(low) + (int(high) << 32)
 
 
-def kind_of(frame: Bytes) -> int:
+def peek_kind(frame: Bytes) -> int:
     """Returns the number of a frame's `Kind`, as its header has it; nothing is checked."""
     return frame[3]
 

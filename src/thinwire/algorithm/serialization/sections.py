@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from thinwire import kernels
 from thinwire.algorithm.compress import Compressor
-from thinwire.algorithm.compress.slices import Slice, slice_bytes, slices_of
+from thinwire.algorithm.compress.slices import Slice, plan_slices, slice_bytes
 from thinwire.algorithm.serialization.body import CLASSES, Reader, read_values
-from thinwire.algorithm.serialization.frame import HEADER, Kind, address_of, kind_of
+from thinwire.algorithm.serialization.frame import HEADER, Kind, address_of, peek_kind
 from thinwire.algorithm.serialization.parts import UpdateParts
 from thinwire.algorithm.serialization.update import read_places
 from thinwire.base import host
@@ -42,13 +42,13 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
     if compressor.thins:
         compressor = compressor.in_round(address_of(frame).round)
     bodies: list[tuple[Bytes, Spans]] = [(memoryview(frame)[HEADER:], spans)]
-    if kind_of(frame) == Kind.PARTS:
+    if peek_kind(frame) == Kind.PARTS:
         sent = UpdateParts.read(frame, address_of(frame), spans)
         bodies = [(body, sent.sharding.spans(number)) for number, body in sent.bodies.items()]
     sizes = dict.fromkeys(CLASSES, 0)
     for body, body_spans in bodies:
         reader = Reader(body, "frame")
-        runs = slices_of(compressor, body_spans, slice_bytes(body_spans.d, host.CPU), 1)
+        runs = plan_slices(compressor, body_spans, slice_bytes(body_spans.d, host.CPU), 1)
         for parts in runs:
             for name, nbytes in _run_sections(reader, parts, parts is runs[-1]).items():
                 sizes[name] += nbytes

@@ -27,7 +27,7 @@ from thinwire.base.rng import Key
 from thinwire.kernels import Entries, masks
 from thinwire.kernels.conventions import ALL_OR_NONE, BITMAP
 
-ROOM = 0.85
+PLACES_BYTES_PER_ELEMENT = 0.85
 """The memory budget for the decoded places of all updates, in bytes per element of the vector."""
 BITMAP_FROM = 4
 """A mask is sent as a bitmap if at least 1/BITMAP_FROM of the elements are kept. Encoding gaps
@@ -150,7 +150,7 @@ def compact(places: Tensor | None, section: Bytes, part: Slice, N: int) -> Place
     """Returns the places of a slice, or their bytes if N updates' places would be too large."""
     if places is None or not len(section) or part.layout.d < LONG:
         return places
-    return places if N * places.nbytes <= ROOM * part.layout.d else section
+    return places if N * places.nbytes <= PLACES_BYTES_PER_ELEMENT * part.layout.d else section
 
 
 def read_update(
@@ -167,7 +167,7 @@ def read_update(
         spans: the tensors' names and shapes.
         key: the sender's key.
         device: the device on which the update will be summed.
-        slices: the result of `slices_of` for these tensors.
+        slices: the result of `plan_slices` for these tensors.
         N: how many updates of these tensors are held at a time.
 
     Raises:

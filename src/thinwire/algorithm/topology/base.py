@@ -106,7 +106,7 @@ class Topology(Value, ABC):
         P = np.eye(N)
         for round in range(p):
             P = self.mixing(N, round) @ P
-        return gap_of(float(np.linalg.norm(P - 1 / N, 2)) ** (1 / p))
+        return gap_from_rho(float(np.linalg.norm(P - 1 / N, 2)) ** (1 / p))
 
     def rounds_to_halve(self, N: int) -> float:
         """Returns the fewest rounds that are certain to halve the consensus error: rho^r <= 1/2.
@@ -158,12 +158,12 @@ class Topology(Value, ABC):
             )
 
 
-def gap_of(rho: float) -> float:
+def gap_from_rho(rho: float) -> float:
     """Returns 1 - rho, limited to [0, 1], since rounding may leave rho just outside."""
     return min(1.0, max(0.0, 1 - rho))
 
 
-def row_of(rank: int, weights: Row) -> Row:
+def full_weight_row(rank: int, weights: Row) -> Row:
     """Returns a worker's whole row from its neighbours' weights; its own weight is the remainder.
 
     Args:
@@ -171,7 +171,7 @@ def row_of(rank: int, weights: Row) -> Row:
         weights: its neighbours' weights, in ascending order of rank.
 
     Example:
-        >>> row_of(1, {0: 0.25, 2: 0.25})
+        >>> full_weight_row(1, {0: 0.25, 2: 0.25})
         {0: 0.25, 1: 0.5, 2: 0.25}
     """
     self_weight = max(0.0, 1 - math.fsum(weights.values()))

@@ -9,7 +9,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from thinwire.algorithm.topology.base import Matrix, Row, Topology, gap_of
+from thinwire.algorithm.topology.base import Matrix, Row, Topology, gap_from_rho
 from thinwire.base.rng import Key
 
 MATCHING = 1 << 40
@@ -70,7 +70,7 @@ class OnePeerExponential(Topology):
     def spectral_gap(self, N: int) -> float:
         self.check_workers(N)
         p = self.period(N)
-        return gap_of(float(self._error_factors(N, p).max(initial=0.0)) ** (1 / p))
+        return gap_from_rho(float(self._error_factors(N, p).max(initial=0.0)) ** (1 / p))
 
     def rounds_to_halve(self, N: int) -> float:
         self.check_workers(N)

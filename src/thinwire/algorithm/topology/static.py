@@ -17,8 +17,8 @@ from thinwire.algorithm.topology.base import (
     Row,
     Topology,
     check_connected,
-    gap_of,
-    row_of,
+    full_weight_row,
+    gap_from_rho,
 )
 from thinwire.base.arguments import one_of, whole
 from thinwire.errors import ConfigError
@@ -72,7 +72,9 @@ class Uniform(Static, ABC):
 
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
         neighbours = self.neighbours(rank, N)
-        return row_of(rank, dict.fromkeys(neighbours, edge_weight(self, N) if neighbours else 0.0))
+        return full_weight_row(
+            rank, dict.fromkeys(neighbours, edge_weight(self, N) if neighbours else 0.0)
+        )
 
     def links(self, N: int) -> int:
         self.check_workers(N)
@@ -83,7 +85,7 @@ class Uniform(Static, ABC):
         if N == 1:
             return 1.0
         eigenvalues = self.laplacian(N)[1:]
-        return gap_of(float(np.abs(1 - edge_weight(self, N) * eigenvalues).max()))
+        return gap_from_rho(float(np.abs(1 - edge_weight(self, N) * eigenvalues).max()))
 
 
 @lru_cache(maxsize=256)
@@ -455,9 +457,11 @@ class Graph(Static):
     def row(self, rank: int, N: int, round: int = 0, seed: int = 0) -> Row:
         neighbours = self.neighbours(rank, N)
         if self.weights == "fastest":
-            return row_of(rank, {j: self._fastest[min(rank, j), max(rank, j)] for j in neighbours})
+            return full_weight_row(
+                rank, {j: self._fastest[min(rank, j), max(rank, j)] for j in neighbours}
+            )
         half = 0.5 if self.weights == "lazy" else 1.0
-        return row_of(
+        return full_weight_row(
             rank, {j: half / (1 + max(len(neighbours), len(self._near[j]))) for j in neighbours}
         )
 
@@ -467,7 +471,7 @@ class Graph(Static):
 
     def spectral_gap(self, N: int) -> float:
         values = np.linalg.eigvalsh(self.mixing(N))  # ascending; the last is the 1 of the mean
-        return gap_of(max(abs(values[0]), abs(values[-2]))) if N > 1 else 1.0
+        return gap_from_rho(max(abs(values[0]), abs(values[-2]))) if N > 1 else 1.0
 
     @cached_property
     def _near(self) -> list[tuple[int, ...]]:

@@ -143,7 +143,7 @@ class Heartbeat:
         if not isinstance(stored, dict) or stored.get("state", "starting") not in get_args(State):
             return None
         values = {name: stored[key] for name, key in _KEYS.items() if key in stored}
-        if not all(_has_type_of(value, _DEFAULTS[name]) for name, value in values.items()):
+        if not all(_matches_default_type(value, _DEFAULTS[name]) for name, value in values.items()):
             return None
         if not all(map(_is_number, values.get("losses", ()))):
             return None
@@ -205,7 +205,7 @@ def read_events(data: bytes | None) -> list[Event]:
     if not isinstance(rows, list):
         return []
     events = (Event(*row) for row in rows if isinstance(row, list) and len(row) == 3)
-    valid_events = (e for e in events if all(map(_has_type_of, e, Event(0.0, 0, ""))))
+    valid_events = (e for e in events if all(map(_matches_default_type, e, Event(0.0, 0, ""))))
     return [event._replace(text=one_line(event.text, MAX_REASON)) for event in valid_events]
 
 
@@ -232,7 +232,7 @@ def _is_transfer(data: list[Any]) -> bool:
     return all(_is_number(number) and 0 <= number < 1e18 for number in data[1:])
 
 
-def _has_type_of(value: object, default: object) -> bool:
+def _matches_default_type(value: object, default: object) -> bool:
     if type(default) is float:
         return _is_number(value)
     return type(value) is type(default) and (type(value) is not int or _is_number(value))
@@ -259,7 +259,7 @@ def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | No
     return None
 
 
-def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
+def find_outliers(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     """Returns the machines whose loss stays far from the losses of most other machines.
 
     With only two machines, the machine with the higher loss is the outlier.
@@ -286,8 +286,8 @@ def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     return [machine for machine in sorted(losses) if is_far(machine)]
 
 
-def name_far(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
-    """Returns the warning text for a machine that `far_from_others` has found."""
+def format_outlier_warning(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
+    """Returns the warning text for a machine that `find_outliers` has found."""
     outlier = heartbeats[machine]
     peer_losses = sorted(
         peer.losses[-1]

@@ -11,7 +11,7 @@ from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.heartbeat import Heartbeat
 from thinwire.cli.join.registry import HEARTBEATS, STATES, WANTED, Registry
-from thinwire.coordination.machine.channel import transfer_of
+from thinwire.coordination.machine.channel import parse_transfer
 from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError
 from thinwire.local_steps.join_protocol.model import requests
@@ -109,13 +109,13 @@ def _request(
     next_line = -math.inf
     try:
         while not registry.call(is_stored) and (training := _training(registry)):
-            if refusal := driver.drive(requests.refusal_of(name)):
+            if refusal := driver.drive(requests.read_refusal(name)):
                 LOG.info("a machine could not store the %s: %s", description, refusal)
                 return
             for machine, heartbeat in training.items():
                 if heartbeat.upload and system.monotonic() >= next_line:
                     next_line = system.monotonic() + LINE_INTERVAL
-                    LOG.info("machine %d %s", machine, transfer_of(heartbeat.upload))
+                    LOG.info("machine %d %s", machine, parse_transfer(heartbeat.upload))
             system.sleep(timing.HEARTBEAT_INTERVAL)
     finally:
         driver.drive(requests.withdraw(registry.N))

@@ -156,7 +156,7 @@ def parse_join_options(
         )
     numbers = machine
     if machine is None and not is_by_invitation:
-        numbers = slurm.machine_of(os.environ)
+        numbers = slurm.slurm_machine(os.environ)
     if numbers is None:
         first = f"0/{MAX_ELASTIC_MACHINES}"
         options = parse_join_options(join, listen, first, own_data, command, has_key)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from thinwire.base.warning import log_warning
 from thinwire.cli.join.experiment import FOLLOWS, REPLACES
-from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat, far_from_others, name_far
+from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat, find_outliers, format_outlier_warning
 
 
 class PeerLog:
@@ -54,7 +54,7 @@ class PeerLog:
 
     def log_outliers(self, heartbeats: Mapping[int, Heartbeat]) -> None:
         """Logs the machines whose loss stays far from the others'."""
-        for machine in far_from_others(heartbeats):
+        for machine in find_outliers(heartbeats):
             if machine not in self._outliers:
                 self._outliers.add(machine)
-                log_warning("outlier-worker", "%s", name_far(machine, heartbeats))
+                log_warning("outlier-worker", "%s", format_outlier_warning(machine, heartbeats))

@@ -116,19 +116,19 @@ class Version(NamedTuple):
 
 
 @dataclass
-class Seen:
+class SeenHeartbeat:
     """The newest heartbeat of a machine, as one reader has seen it.
 
     Args:
         heartbeat: the heartbeat's content. Its step and loss may be older than `version`.
         version: the version in the newest heartbeat's name.
-        at: the value of `Registry.watched` when that name first appeared; None if the name was
-            already there at the first poll.
+        first_seen_at: the value of `Registry.watched` when that name first appeared; None if the
+            name was already there at the first poll.
     """
 
     heartbeat: Heartbeat
     version: Version
-    at: float | None
+    first_seen_at: float | None
 
 
 class Registry:
@@ -167,7 +167,7 @@ class Registry:
         self.system = system
         self.N = machines or 0
         self.seed = 0
-        self.seen: dict[int, Seen] = {}
+        self.seen: dict[int, SeenHeartbeat] = {}
         self.names: set[str] = set()
         self.stop = False
         self.has_other_run = False
@@ -381,8 +381,10 @@ class Registry:
             if heartbeat.run != self.seed:
                 self.has_other_run = True
                 continue
-            seen_at = old.at if old is not None and old.version == version else self.watched
-            self.seen[machine] = Seen(heartbeat, version, None if is_first else seen_at)
+            seen_at = (
+                old.first_seen_at if old is not None and old.version == version else self.watched
+            )
+            self.seen[machine] = SeenHeartbeat(heartbeat, version, None if is_first else seen_at)
         stop = self._stop_name()
         self.stop = stop in names and self._get(f"{HEARTBEATS}/{stop}") == self._stop_request()
 
@@ -404,7 +406,7 @@ class Registry:
 
     def silent_for(self, machine: int) -> float:
         """Returns the seconds for which this reader has seen no new heartbeat of a machine."""
-        return self.watched - (self.seen[machine].at or 0.0)
+        return self.watched - (self.seen[machine].first_seen_at or 0.0)
 
     def is_late(self, machine: int) -> bool:
         """Returns whether a machine's heartbeats are overdue; see `Peer.is_late`."""
@@ -441,7 +443,7 @@ class Registry:
         while True:
             seen_machines = (machine for machine in machines if machine in self.seen)
             running = [m for m in seen_machines if self.seen[m].heartbeat.state not in ENDED]
-            alive = [m for m in running if (self.seen[m].at or 0.0) > start_time]
+            alive = [m for m in running if (self.seen[m].first_seen_at or 0.0) > start_time]
             required = len(running) if every else min(1, len(running))
             if len(alive) >= required or self.watched - start_time >= seconds:
                 return alive

@@ -12,7 +12,7 @@ from thinwire.base.warning import log_warning
 from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire.cli.join.host import Command
 from thinwire.cli.join.registry import STATES, TRAINED, Registry
-from thinwire.coordination.machine.channel import HALTED, STOPPING, Status, transfer_of
+from thinwire.coordination.machine.channel import HALTED, STOPPING, Status, parse_transfer
 
 LAST_ROUND_TIMEOUT = 600.0
 SAVE_TIMEOUT = 300.0
@@ -147,7 +147,7 @@ class Shutdown:
                 return f"this script would need {format_seconds(seconds_left)} to reach its end"
         if keeps_stepping and now - self._last_round.time > CATCH_UP_TIMEOUT:
             return f"this script still takes steps after {format_seconds(CATCH_UP_TIMEOUT)}"
-        transfer = transfer_of(heartbeat.transfer)
+        transfer = parse_transfer(heartbeat.transfer)
         if (
             transfer is not None
             and transfer.catches_up

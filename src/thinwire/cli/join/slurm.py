@@ -30,7 +30,7 @@ MPI_PREFIXES = ("PMI_", "PMIX_")
 """Accelerate and mpi4py would find the other tasks through variables with these prefixes."""
 
 
-def machine_of(environment: Mapping[str, str]) -> str | None:
+def slurm_machine(environment: Mapping[str, str]) -> str | None:
     """Returns this machine as "I/N", the form that `--machine` takes; None outside of Slurm.
 
     Raises:

@@ -38,7 +38,7 @@ from thinwire.coordination.machine.channel import (
     Peer,
     State,
     Status,
-    transfer_of,
+    parse_transfer,
 )
 from thinwire.errors import ConfigError
 
@@ -367,7 +367,7 @@ class Supervisor:
         for machine, heartbeat in heartbeats.items():
             if machine == self._machine:
                 continue
-            was_there_first = registry.seen[machine].at is None
+            was_there_first = registry.seen[machine].first_seen_at is None
             peers[machine] = Peer(
                 state=heartbeat.state,
                 incarnation=heartbeat.incarnation,
@@ -379,7 +379,7 @@ class Supervisor:
                 steps=heartbeat.steps,
                 listens=heartbeat.listens,
                 is_transferring=heartbeat.is_transferring,
-                transfer=transfer_of(heartbeat.transfer),
+                transfer=parse_transfer(heartbeat.transfer),
                 uploads=bool(heartbeat.upload),
                 trains=tuple(heartbeat.trains),
                 alone=tuple(heartbeat.alone),

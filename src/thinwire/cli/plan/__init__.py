@@ -281,7 +281,7 @@ def report(job: Job, each: tuple[float, ...], json: Path | None, how: str) -> No
             }  # fmt: skip
         if best.option.chooses_H:
             plan["auto"] = {**vars(auto_plan(job, best)), "command": command(job)}
-            plan["isotropic"] = evening_record(best, H, job)
+            plan["isotropic"] = orthogonalization_record(best, H, job)
         write_json(json, plan | timed_record(best, by_clock, job))
     show(job, costs, best, H, reason, how)
     if by_clock is not None:
@@ -418,15 +418,15 @@ def advice_record(best: Cost, H: int, reason: str, job: Job) -> dict[str, Any]:
     }
 
 
-def evening_record(default: Cost, H: int, job: Job) -> dict[str, Any]:
+def orthogonalization_record(default: Cost, H: int, job: Job) -> dict[str, Any]:
     """Returns what evening adds to the default's rounds as plain data; its memory is a GPU's."""
-    from thinwire.local_steps.simulate.plan import evening_bytes
+    from thinwire.local_steps.simulate.plan import orthogonalization_bytes
 
     return {
         "H": H,
         "seconds": default.evening,
         "utilisation": default.utilisation(H, job.step),
-        "peak_bytes": evening_bytes(job.part, "cuda"),
+        "peak_bytes": orthogonalization_bytes(job.part, "cuda"),
         "code": code(default, H, job),
     }
 

@@ -14,7 +14,7 @@ from thinwire.base.busiest import format_times
 from thinwire.base.text import for_html
 from thinwire.base.units import format_size
 from thinwire.base.warning import with_name
-from thinwire.cli.invitation import VARIABLE, looks_like_one
+from thinwire.cli.invitation import VARIABLE, looks_like_invitation
 from thinwire.cli.place import Key, place_of
 from thinwire.cli.report.figures import panels, svg
 from thinwire.cli.report.mean import mean
@@ -104,7 +104,7 @@ def _is_place(text: str) -> bool:
     """Returns whether an argument names a run of joined machines, and no logs."""
     if os.path.exists(text) or text.endswith(".jsonl"):
         return os.path.exists(os.path.join(text, "machines", "run"))
-    return looks_like_one(text) or "://" in place_of(text)
+    return looks_like_invitation(text) or "://" in place_of(text)
 
 
 def _report_machines(place: str | None, key: Path | None, output: Path) -> None:

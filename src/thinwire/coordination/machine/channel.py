@@ -91,7 +91,7 @@ class Transfer(NamedTuple):
         return f"{ACTIVITIES[self.kind]}: {sizes} ({percent} %){left}"
 
 
-def transfer_of(data: Sequence[Any] | None) -> Transfer | None:
+def parse_transfer(data: Sequence[Any] | None) -> Transfer | None:
     """Builds a `Transfer` from plain data; returns None if the data is empty."""
     return Transfer(*data) if data else None
 
@@ -412,4 +412,4 @@ class FolderChannel(Channel):
 
 def _peer(data: Sequence[Any]) -> Peer:
     peer = Peer(*data)
-    return peer._replace(transfer=transfer_of(peer.transfer))
+    return peer._replace(transfer=parse_transfer(peer.transfer))

@@ -9,7 +9,7 @@ from thinwire.coordination.machine.channel import RUNNING, ClusterView, Peer
 Peers = Mapping[int, Peer]
 
 
-def excused(peers: Peers, is_early: bool) -> set[int]:
+def excused_machines(peers: Peers, is_early: bool) -> set[int]:
     """Returns the machines whose heartbeats say why they miss a round.
 
     If a round ends early, the machine that ended it saw a reason that this machine has not read
@@ -83,7 +83,7 @@ def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int
     return sum((not peers[m].listens, m) < (not listens, machine) for m in candidates)
 
 
-def seed_machine_of(
+def seed_machine_from_peers(
     peers: Peers, machine: int, default: int, first_step: int | None, must_decide: bool
 ) -> int | None:
     """Returns the machine whose model seeds a new run; None if it is too early to tell.
@@ -99,7 +99,7 @@ def seed_machine_of(
         must_decide: whether to decide without the machines that are still starting.
 
     Example:
-        >>> seed_machine_of({1: Peer("training", first_step=800)}, 0, 0, 0, False)
+        >>> seed_machine_from_peers({1: Peer("training", first_step=800)}, 0, 0, 0, False)
         1
     """
     steps = {m: peer.first_step for m, peer in peers.items() if peer.state in RUNNING}

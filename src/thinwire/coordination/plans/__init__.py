@@ -19,9 +19,9 @@ machine takes whole steps on its shard of the data, and rounds count the fastest
     ratio.py      computes the ratio of whole steps from the machines' speeds
     streak.py     decides when there is enough evidence to change the shares
     slowdown.py   when a run that is slower than one machine drops machines, and tries them again
-    deal.py       maps a share to the items of a step
+    cut.py        maps a share to the items of a step
     shards.py     maps a share to the batches of an epoch
-    dealer.py     tracks one machine's part of each step, and how far the machine has read
+    step_sampler.py  tracks one machine's part of each step, and how far the machine has read
     timer.py      times the steps that a machine reports
     speed_up.py   compares the run's speed with the speed of a single machine
     log.py        logs what a new plan changes

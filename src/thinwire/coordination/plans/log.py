@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
 
@@ -15,11 +15,11 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
     """Logs how `plan` differs from `before`; `machine` is this machine's number."""
     if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
-    active_machines = plan.takers
+    active_machines = plan.active_machines
     ratio = ":".join(str(plan.shares[member]) for member in plan.members)
     division = "split each step" if plan.splits_steps else "take steps"
     joined = sorted({*plan.members} - {*before.members})
-    left = sorted({*before.takers} - {*plan.members})
+    left = sorted({*before.active_machines} - {*plan.members})
     if joined or left:
         events = [f"machine {member} has joined" for member in joined]
         events += [f"machine {member} has left" for member in left]
@@ -32,7 +32,7 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
         LOG.info(
             "based on their %s speeds, the machines %s in the ratio %s", source, division, ratio
         )
-    for member in sorted({*joined, *before.takers} & {*plan.members} - {*active_machines}):
+    for member in sorted({*joined, *before.active_machines} & {*plan.members} - {*active_machines}):
         log_warning(
             "slow-machine", "machine %d %s. You may stop it", member, _why_no_share(plan, cut)
         )
@@ -46,10 +46,10 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
             "model at the end"
         )
     reason = "is slow: even with the smallest part of a step it would hold up the others"
-    if cut.why:
+    if cut.reason:
         return "stands by, since these steps cannot be split"
-    if len(plan.takers) == cut.capacity:
-        reason = f"is not needed: {len(plan.takers)} machines already share {cut.in_words}"
+    if len(plan.active_machines) == cut.capacity:
+        reason = f"is not needed: {len(plan.active_machines)} machines already share {cut.in_words}"
     return f"{reason}. The other machines take all samples, and do not wait for it"
 
 

@@ -87,7 +87,7 @@ class Plan(NamedTuple):
         return tuple(n if m in self.members else fastest for m, n in enumerate(self.shares))
 
     @property
-    def takers(self) -> list[int]:
+    def active_machines(self) -> list[int]:
         """The machines that have a share."""
         return [machine for machine, share in enumerate(self.shares) if share]
 
@@ -103,7 +103,7 @@ class Plan(NamedTuple):
 
     def open_to_dropped(self) -> Plan:
         """Returns this `FEWER` plan, changed so that the dropped machines count as newcomers."""
-        return self._replace(members=tuple(self.takers), how="")
+        return self._replace(members=tuple(self.active_machines), how="")
 
 
 def stored_plans(plans: Sequence[Plan]) -> list[Any]:

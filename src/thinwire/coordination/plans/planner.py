@@ -15,15 +15,15 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from thinwire.algorithm.step_report import StepReport
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS, Plan, plans_in, stored_plans
 from thinwire.coordination.plans.ratio import (
     EQUAL_IF_ESTIMATED,
     MAX_SLOWDOWN,
     Workload,
     relative_epoch_time,
+    relative_speeds,
     relative_times,
-    speeds_of,
     step_ratio_for,
 )
 from thinwire.coordination.plans.shards import group_size
@@ -83,7 +83,7 @@ class Assignment(NamedTuple):
     @staticmethod
     def of(plans: Sequence[Plan]) -> Assignment:
         """Returns the initial assignment for these plans, before any machine has reported."""
-        return Assignment(tuple(plans), tuple(plans[-1].takers))
+        return Assignment(tuple(plans), tuple(plans[-1].active_machines))
 
     @property
     def newest(self) -> Plan:
@@ -93,7 +93,7 @@ class Assignment(NamedTuple):
     @property
     def stragglers(self) -> list[int]:
         """The machines that have a share, and are too slow to be waited for."""
-        return sorted({*self.newest.takers} - {*self.awaited})
+        return sorted({*self.newest.active_machines} - {*self.awaited})
 
     def forgetting(self, machines: Collection[int]) -> Assignment:
         """Returns an assignment in which any of `machines` without a share count as newcomers."""
@@ -180,7 +180,7 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
         whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
     if any(report.speed for report in reports.values()):
         return Review(is_balanced=True)
-    speeds = speeds_of(whole_steps)
+    speeds = relative_speeds(whole_steps)
     current_time = step_time(cut.sizes(plan.shares), speeds)
     speedup = current_time / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
     has_equal_shares = len(set(plan.shares) - {0}) == 1
@@ -201,7 +201,7 @@ def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload,
     seconds = [reports.get(m, StepReport()).seconds if n else math.inf for m, n in enumerate(steps)]
     if not min(seconds) > 0:
         return Review()  # A machine is absent, or has not measured its steps yet.
-    speeds = speeds_of(seconds)
+    speeds = relative_speeds(seconds)
     best = step_ratio_for(speeds, work)
     current_time = max(relative_times(steps, speeds))
     speedup = max(
@@ -229,7 +229,7 @@ def _can_change(reports: Reports) -> bool:
 def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> Plan | None:
     """Returns a new plan if the machines or their speeds have changed; None if `plan` stays."""
     has_user_speeds = any(report.speed for report in reports.values())
-    has_same_machines = {*plan.takers} <= reports.keys() <= {*plan.members}
+    has_same_machines = {*plan.active_machines} <= reports.keys() <= {*plan.members}
     is_outdated = not has_same_machines or (has_user_speeds and plan.how not in ("typed", FEWER))
     # A sharded epoch has a fixed length, so no machine can take over an absent machine's shard.
     if is_outdated and (plan.splits_steps or work.is_elastic):
@@ -286,7 +286,9 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
     estimates = {
         m: measured.get(m, max(default_seconds, report.seconds)) for m, report in reports.items()
     }
-    return speeds_of([estimates.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
+    return relative_speeds(
+        [estimates.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED
+    )
 
 
 # Which machines a round waits for.
@@ -300,7 +302,7 @@ def _slow_rounds(plan: Plan, before: Sequence[int], reports: Reports) -> tuple[i
     if plan.splits_steps or len(seconds) < 2 or not (any(before) or max(steps) > 1):
         return tuple(before)
     counts = list(before or [0] * len(steps))
-    speeds = speeds_of([*seconds.values()])
+    speeds = relative_speeds([*seconds.values()])
     times = relative_times([steps[machine] for machine in seconds], speeds)
     for machine, speed, time in zip(seconds, speeds, times, strict=True):
         is_slow = speed * MAX_SLOWDOWN < 1 and time > MAX_DELAY and steps[machine] == 1
@@ -323,4 +325,4 @@ def _awaited(
             if recent_plan.number >= reports[machine].plan
         )
     }
-    return tuple(sorted(({*plan.takers} | finishing) - stragglers))
+    return tuple(sorted(({*plan.active_machines} | finishing) - stragglers))

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.shards import groups_fit
 
 MAX_SLOWDOWN = 16
@@ -46,11 +46,13 @@ class Workload(NamedTuple):
     is_elastic: bool = False
 
 
-def speeds_of(seconds: Sequence[float], equal_above: float = EQUAL_IF_MEASURED) -> list[float]:
+def relative_speeds(
+    seconds: Sequence[float], equal_above: float = EQUAL_IF_MEASURED
+) -> list[float]:
     """Returns each machine's speed relative to the fastest, given the step times in seconds.
 
     Example:
-        >>> speeds_of([0.1, 0.105, 0.4]), speeds_of([0.001, 0.003])
+        >>> relative_speeds([0.1, 0.105, 0.4]), relative_speeds([0.001, 0.003])
         ([1.0, 1.0, 0.25], [1.0, 1.0])
     """
     shortest = min(seconds)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import count
 
-from thinwire.coordination.plans.deal import dealt
+from thinwire.coordination.plans.cut import assigned_indices
 from thinwire.coordination.plans.plan import Plan
 
 MAX_BATCHES_PER_GROUP = 1024
@@ -107,7 +107,7 @@ class Shard:
         if batches == self.batches_per_group and self._steps[self.machine]:
             shares = [weight * steps for weight, steps in zip(weights, self._steps, strict=True)]
             shift = self.turn * self.batches * block // weights[self.machine]
-            return dealt(batches, shares, self.machine, shift=shift)
+            return assigned_indices(batches, shares, self.machine, shift=shift)
         blocks = batches * weights[self.machine] / (self.batches * block)
         samples = block * (math.floor(blocks) if may_drop else math.ceil(blocks))
         # Lay the shards end to end, and repeat the step ratio until they cover the samples.

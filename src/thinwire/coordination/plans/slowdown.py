@@ -15,7 +15,7 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.planner import Reports
-from thinwire.coordination.plans.ratio import speeds_of
+from thinwire.coordination.plans.ratio import relative_speeds
 
 MIN_SLOWDOWN = 1.02
 """A group counts as slower than one machine if its steps take longer by more than this factor."""
@@ -72,7 +72,7 @@ class Slowdown(NamedTuple):
         lost = self.seconds * (1 - self.alone / self.period) if self.reviews else 0.0
         return max(MIN_TRIAL_COST, lost)
 
-    def fastest_of(self, subsets: Iterable[Subset], reports: Reports) -> list[int]:
+    def machines_to_keep(self, subsets: Iterable[Subset], reports: Reports) -> list[int]:
         """Returns the machines that should keep training: a subset, or just the fastest machine."""
         estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(reports)[:1])]
         for machines, overhead in subsets:
@@ -105,7 +105,7 @@ class Slowdown(NamedTuple):
 def fastest_first(reports: Reports) -> list[int]:
     """Sorts machines by speed. Ties go to the lowest number, which is usually the listener."""
     rates = [report.seconds / report.fraction for report in reports.values()]
-    speeds = dict(zip(reports, speeds_of(rates), strict=True))
+    speeds = dict(zip(reports, relative_speeds(rates), strict=True))
     return sorted(reports, key=lambda machine: (-speeds[machine], machine))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from thinwire.algorithm.exchange.all_gather import all_gather
-from thinwire.algorithm.exchange.beside import largest_of
+from thinwire.algorithm.exchange.beside import elementwise_max
 from thinwire.algorithm.exchange.consensus import strict
 from thinwire.algorithm.serialization.frame import HEADER, WATCH_PART, Address, Kind, seal
 from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes, probed_per_byte
@@ -33,7 +33,7 @@ def probe_links(
     frames = (N - 1) * worker.site.size
 
     def largest(numbers: list[int]) -> CommCoroutine[list[int]]:
-        judge = strict(lambda infos: {"numbers": largest_of([i["numbers"] for i in infos])})
+        judge = strict(lambda infos: {"numbers": elementwise_max([i["numbers"] for i in infos])})
         verdict = yield from decide_together(worker, {"numbers": numbers}, judge, worker.round)
         return list(verdict["numbers"])
 

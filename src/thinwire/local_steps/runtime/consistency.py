@@ -20,7 +20,7 @@ from thinwire.algorithm.exchange.consensus import (
     SHORT,
     Held,
     Info,
-    checked_verdict,
+    checked_decision,
     compare,
     decide,
     digests,
@@ -78,7 +78,7 @@ def decide_together(
     part = yield from fail_together(asks, worker.site, inside)
     site = yield from all_in_site(part, worker.site, inside)
     everybody = [info for each in zip(*(p["all"] for p in site), strict=True) for info in each]
-    return checked_verdict(json.loads(json.dumps(judge(everybody))))
+    return checked_decision(json.loads(json.dumps(judge(everybody))))
 
 
 def _listed(infos: list[Info]) -> Info:

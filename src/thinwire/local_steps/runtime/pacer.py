@@ -24,7 +24,7 @@ from thinwire.algorithm.compress import Compressor
 from thinwire.algorithm.compress.staged import in_stage
 from thinwire.algorithm.exchange import Auto, Sharded
 from thinwire.algorithm.pacing import (
-    NEARER,
+    TIGHT_TIME_TOLERANCE,
     USUAL_DELAY,
     Budget,
     Run,
@@ -459,7 +459,7 @@ class Pacer:
             size=self._size,
             knows_latency=measured.waits.knows_latency,
             # A shorter wait is within what counts as equally fast.
-            take_turns=jitter > (NEARER - 1) * USUAL_DELAY * step,
+            take_turns=jitter > (TIGHT_TIME_TOLERANCE - 1) * USUAL_DELAY * step,
         )
 
     def _run(self, times: Times, position: int) -> Run:

@@ -106,7 +106,7 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     round += d * (5 * worker.drift.has_begun + 12 * (settings.ledger is not None))
     # A bucket's site receives a stored state beside its own; `Isotropic` takes whole vectors there.
     round += (12 if settings.outer.shapes else 4) * d * (worker.site.size > 1 and not fixed)
-    evening = _evening_bytes(worker)
+    evening = _orthogonalization_bytes(worker)
     if not (plan.overlaps and settings.overlaps):
         return Bytes(kept, kept + round + evening)
     # The model as it was; in a site that cannot use its engine, the whole result, too.
@@ -149,7 +149,7 @@ def _works_in_place(worker: Worker) -> bool:
     return settings.exchange.in_place and settings.outer.by_pieces and settings.ledger is None
 
 
-def _evening_bytes(worker: Worker) -> int:
+def _orthogonalization_bytes(worker: Worker) -> int:
     """Returns the evening's temporaries: some seven float32 copies of its largest batch."""
     if not isinstance(outer := worker.settings.outer, Evened):
         return 0

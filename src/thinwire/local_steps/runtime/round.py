@@ -30,7 +30,7 @@ from thinwire.algorithm import in_place
 from thinwire.algorithm.default_method.update import LocalSteps
 from thinwire.algorithm.exchange import Exchange, RoundContext
 from thinwire.algorithm.exchange.base import ExcludingRanks
-from thinwire.algorithm.exchange.beside import largest_of, note_beside
+from thinwire.algorithm.exchange.beside import elementwise_max, note_beside
 from thinwire.algorithm.exchange.chain import average
 from thinwire.algorithm.exchange.consensus import decide, first_problem
 from thinwire.algorithm.exchange.failure import ModelChanged
@@ -455,7 +455,7 @@ class Round:
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
-            self.noted = largest_of([info["noted"] for info in infos])
+            self.noted = elementwise_max([info["noted"] for info in infos])
         return report
 
     def _follow_updates(self, pending: PendingRound) -> CommCoroutine[None]:

@@ -53,7 +53,7 @@ from thinwire.algorithm.presets import (
     topk_sgd,
     vanilla,
 )
-from thinwire.algorithm.serialization.update import ROOM
+from thinwire.algorithm.serialization.update import PLACES_BYTES_PER_ELEMENT
 from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
@@ -461,13 +461,13 @@ def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
     frame = max(_bytes_an_entry(C.in_round(round)) for round in C.changes)
     if not (isinstance(exchange, Streaming) and preset["outer"].by_pieces):
         return kept, vectors + round(received * frame / _bytes_an_entry(C.settled))
-    places = ROOM if C.sends_index else 0.0
+    places = PLACES_BYTES_PER_ELEMENT if C.sends_index else 0.0
     frames = _frames_held(exchange, C, N, frame, feedback="residual" in states[0])
-    evening = evening_bytes(d, "cpu") if isinstance(preset["outer"], Evened) else 0
+    evening = orthogonalization_bytes(d, "cpu") if isinstance(preset["outer"], Evened) else 0
     return kept, round(d * (frames + places + SLICE)) + min(BUFFERS, vectors) + evening
 
 
-def evening_bytes(d: int, device: str) -> int:
+def orthogonalization_bytes(d: int, device: str) -> int:
     """Returns the memory in which a rank evens out an update of d entries, on "cpu" or "cuda"."""
     return 2 * d + 4 * COPIES * min(d, BATCH[device])
 

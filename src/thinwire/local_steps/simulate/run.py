@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 
 from thinwire.algorithm.exchange import Exchange
 from thinwire.algorithm.exchange.traffic import Sizes, TrafficContext
-from thinwire.algorithm.fragments import fragments_of, steps_to
+from thinwire.algorithm.fragments import split_into_fragments, steps_to
 from thinwire.algorithm.serialization.body import decoded_once
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
@@ -73,7 +73,7 @@ class Method:
         if isinstance(model, int):
             part: Spans | int = model * (round % F + 1) // F - model * (round % F) // F
         else:
-            part = fragments_of(model, model.sizes, F)[round % F].spans
+            part = split_into_fragments(model, model.sizes, F)[round % F].spans
         return Sizes(self.sizes.compressor, part)
 
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
-from thinwire.algorithm.exchange.beside import largest_of
+from thinwire.algorithm.exchange.beside import elementwise_max
 from thinwire.algorithm.serialization.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
 from thinwire.algorithm.serialization.statistics import split_statistics
 from thinwire.algorithm.step_report import StepReport
@@ -179,7 +179,7 @@ def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list
     notes = [
         [*each.update.times] for each in metadata.values() if len(each.update.times) == len(own)
     ]
-    return largest_of(notes or [own])
+    return elementwise_max(notes or [own])
 
 
 def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from thinwire.algorithm.exchange.consensus import Info, difference, note_releases, release_of
+from thinwire.algorithm.exchange.consensus import Info, difference, note_releases, sender_version
 from thinwire.base.backoff import doubling
 from thinwire.base.log import for_own_code
 from thinwire.base.store import EncryptedStore, Store
@@ -64,7 +64,9 @@ def find_run(place: str) -> StoreCoroutine[Run | None]:
             "(key=, or --key). Else it is damaged or not written by thinwire: give another folder"
         )
     if run is not None and run.get("format", 1) > FORMAT:
-        raise ConfigError(f"{place} was written by thinwire {release_of(run)}; install that one")
+        raise ConfigError(
+            f"{place} was written by thinwire {sender_version(run)}; install that one"
+        )
     if run is not None and "format" in run:
         yield Bind(run["name"], UNBOUND)
     return run

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from thinwire.algorithm.default_method.damping import Damping
-from thinwire.algorithm.default_method.divergence import EVERY, Trend
+from thinwire.algorithm.default_method.divergence import CHECK_INTERVAL, Trend
 from thinwire.algorithm.default_method.missing_steps import Boost
 from thinwire.algorithm.default_method.non_iid import Comparison, Signs, Skew
 from thinwire.algorithm.default_method.rule import Method, State
@@ -193,7 +193,7 @@ class Monitor:
             lr: the learning rate when that round began.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
-        checks, sample = not (amid or turns % EVERY), self._sample
+        checks, sample = not (amid or turns % CHECK_INTERVAL), self._sample
         if method is None and not checks:
             return ""
         own, found = self._own(anchor), None

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from thinwire.algorithm.exchange import RoundContext
 from thinwire.algorithm.exchange.chain import broadcast
-from thinwire.algorithm.exchange.statistics import agree_beside, no_exchange, rule_of
+from thinwire.algorithm.exchange.statistics import agree_beside, no_exchange, statistics_rule
 from thinwire.algorithm.serialization.frame import BUFFER_PART, Address
 from thinwire.algorithm.serialization.statistics import Layers
 from thinwire.base import flat, host
@@ -124,7 +124,7 @@ class Statistics(SharedBuffers):
 
     def __init__(self, given: Given, site: Site, settings: Settings) -> None:
         self._site, self._in_step = site, settings.in_step
-        self._rule = rule_of(settings.exchange)
+        self._rule = statistics_rule(settings.exchange)
         self._others = OtherBuffers(given) if isinstance(given, nn.Module) else None
         self._saved: Any = None
         self._sends_all = self._warned = False

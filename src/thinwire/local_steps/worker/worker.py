@@ -22,7 +22,7 @@ from thinwire.algorithm.fragments import (
     Fragment,
     check_length,
     concatenated,
-    fragments_of,
+    split_into_fragments,
     whole_model,
 )
 from thinwire.algorithm.one_round import RoundState
@@ -324,7 +324,7 @@ class Worker:
             self.drift = Drift(named, self.site, self.drift.on_host)
         self.parts: tuple[Fragment, ...] = whole_model(spans)
         if settings.state_in_parts:
-            self.parts = fragments_of(spans, whole.sizes, settings.fragments)
+            self.parts = split_into_fragments(spans, whole.sizes, settings.fragments)
 
     @contextmanager
     def restored_on_error(self) -> Iterator[None]:

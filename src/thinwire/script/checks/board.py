@@ -32,7 +32,7 @@ class Noticeboard(ABC):
     def read(self, topic: str) -> dict[int, str]:
         """Returns the other members' texts on a topic, which this member compares with its own."""
 
-    def others(self) -> set[int]:
+    def other_members(self) -> set[int]:
         """Returns the other members."""
         return set(range(self.members)) - {self.member}
 
@@ -64,7 +64,7 @@ class PostedCheck(ABC):
             return
         texts = self._board.read(self._topic)
         has_warned = any(self._warn_if_different(member, text) for member, text in texts.items())
-        is_done = has_warned or texts.keys() >= self._board.others()
+        is_done = has_warned or texts.keys() >= self._board.other_members()
         self._polls_left = 0 if is_done else self._polls_left - 1
 
     @abstractmethod

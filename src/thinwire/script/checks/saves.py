@@ -30,16 +30,16 @@ from thinwire.base.private_apis.torch import after_state_dict, is_capturing, unt
 from thinwire.base.warning import log_warning
 from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
 from thinwire.local_steps.worker.parameters import unwrapped_module
-from thinwire.script.checks import verdict
+from thinwire.script.checks import comparison
 from thinwire.script.checks.board import Noticeboard
-from thinwire.script.checks.verdict import LAST_FILE, LAST_READ, UNKNOWN, Saved
+from thinwire.script.checks.comparison import LAST_FILE, LAST_READ, UNKNOWN, Saved
 from thinwire.script.checks.weights import (
     addresses_of,
-    checksums_of,
+    count_sketch,
     is_plain,
     on_host,
-    sample_of,
-    sketch_of,
+    sample_checksums,
+    sample_elements,
     tensors_in,
 )
 from thinwire.script.closing.closer import Closer, methods_called_by_script
@@ -131,7 +131,9 @@ class SaveCheck:
                 self._sizes.add(sum(p.numel() for p in params))
                 self._last_step = entry.steps()
                 with untraced():
-                    self.add_global_model(checksums_of(map(sample_of, params)), entry.steps())
+                    self.add_global_model(
+                        sample_checksums(map(sample_elements, params)), entry.steps()
+                    )
 
     def add_global_model(self, checksums: frozenset[int], step: int) -> None:
         """Remembers the model of the newest round. `checksums` is empty for a sharded model."""
@@ -188,7 +190,7 @@ class SaveCheck:
                         stack.enter_context(model.being_saved())
             yield
             is_whole = all(map(is_plain, weights)) and not is_distributed
-            self._file_is_written(file, on_host(map(sample_of, weights if is_whole else ())))
+            self._file_is_written(file, on_host(map(sample_elements, weights if is_whole else ())))
 
     def _writing_ends(self) -> None:
         self._is_writing = False
@@ -201,12 +203,12 @@ class SaveCheck:
         return weights if 2 * sum(t.numel() for t in weights) > min(self._sizes) else []
 
     def _file_is_written(self, file: Any, samples: list[Tensor]) -> None:
-        checksums = checksums_of(samples)
+        checksums = sample_checksums(samples)
         path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
-        labels = verdict.labels_of(str(path))
+        labels = comparison.comparison_labels(str(path))
         if self._models:
             self._global_step = self._models[-1].global_step
-        saved = self.record([LAST_FILE, *labels], checksums, sketch_of(samples))
+        saved = self.record([LAST_FILE, *labels], checksums, count_sketch(samples))
         is_global = not checksums or any(checksums == model for model, _ in self._global_models)
         if not is_global and current_thread() is main_thread():
             self._check_early(labels[-1] if labels else LAST_FILE, saved)
@@ -215,18 +217,23 @@ class SaveCheck:
         """Compares the first file with each name at once, so that a long run can be corrected."""
         board = self.board
         is_new = label not in self._checked_early and len(self._checked_early) < MAX_EARLY_CHECKS
-        if board is None or not (is_new and board.others()) or board.is_stopping() or has_failed():
+        if (
+            board is None
+            or not (is_new and board.other_members())
+            or board.is_stopping()
+            or has_failed()
+        ):
             return
         self._checked_early.add(label)
         topic = f"file-{len(self._checked_early)}"
         local_saves = {label: saved}
         board.post(topic, json.dumps(local_saves))
         for member, text in board.read(topic).items():
-            peer_saves = verdict.read_saves(text)
+            peer_saves = comparison.read_saves(text)
             is_same_moment = (
                 label in peer_saves and peer_saves[label].written_at == saved.written_at
             )
-            warning = verdict.difference(
+            warning = comparison.difference(
                 board.noun, (board.member, member), local_saves, peer_saves
             )
             if is_same_moment and warning:
@@ -253,11 +260,13 @@ class SaveCheck:
         if last is not None and any(map(math.isnan, last.sketch)):
             self._last_line = partial(log_warning, "non-finite", HAS_NAN, board.noun, board.member)
             return
-        if not board.others():
+        if not board.other_members():
             return
-        saves_by_member = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
+        saves_by_member = {
+            m: comparison.read_saves(text) for m, text in _texts_at_end(board).items()
+        }
         for member, peer_saves in saves_by_member.items():
-            if text := verdict.difference(
+            if text := comparison.difference(
                 board.noun, (board.member, member), self._saves, peer_saves
             ):
                 self._last_line = partial(log_warning, "different-saves", "%s", text)
@@ -265,18 +274,18 @@ class SaveCheck:
         matching = [
             m
             for m, peer_saves in saves_by_member.items()
-            if verdict.common_labels(self._saves, peer_saves)
+            if comparison.common_labels(self._saves, peer_saves)
         ]
         text = f"{board.noun} {board.member} has saved a model"
-        if matching and board.others() <= {*matching}:
+        if matching and board.other_members() <= {*matching}:
             text = f"all {1 + len(matching)} {board.noun}s have saved the same model"
         elif matching:
             text = f"{board.noun}s {sorted([board.member, *matching])} have saved the same model"
-        text += f", {verdict.described(self._saves, max(self._last_step, self._global_step))}"
+        text += f", {comparison.described(self._saves, max(self._last_step, self._global_step))}"
         if board.expects_all_to_save:
             if without_saves := sorted(saves_by_member.keys() - set(matching)):
                 text += f". No save was seen on {board.noun}s {without_saves}"
-            if missing := sorted(board.others() - saves_by_member.keys()):
+            if missing := sorted(board.other_members() - saves_by_member.keys()):
                 text += f". Machines {missing} have not finished; each compares saves when it ends"
         if board.expects_all_to_save or board.member == 0:
             self._last_line = partial(LOG.info, "%s", text)
@@ -335,8 +344,8 @@ class _Followed:
         self._round = runner.begun
         values_of = self._rounds.global_model_state.reads.values_of
         with untraced():
-            samples = (sample_of(values_of(p)).to(p.dtype) for p in self._params())
-            self._checksums = checksums_of(samples)
+            samples = (sample_elements(values_of(p)).to(p.dtype) for p in self._params())
+            self._checksums = sample_checksums(samples)
         self._check.add_global_model(self._checksums, self.global_step)
 
     def rounds_end(self) -> None:
@@ -353,7 +362,7 @@ class _Followed:
         checksums = self._checksums
         if rounds.global_model_state.model.was_loaded:
             with untraced():
-                checksums = checksums_of(map(sample_of, self._params()))
+                checksums = sample_checksums(map(sample_elements, self._params()))
         self._check.record([LAST_READ], checksums)
         if closer.is_after_epoch:
             rounds.state_keeper.read_after_epoch = rounds.runner.position

@@ -68,7 +68,7 @@ def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     return {shard.data_ptr() for shard in map(local, tensors) if is_plain(shard)}
 
 
-def sample_of(tensor: Tensor) -> Tensor:
+def sample_elements(tensor: Tensor) -> Tensor:
     """Returns a copy of the elements that a checksum covers."""
     # An odd stride avoids sampling only one column.
     return tensor.detach().reshape(-1)[:: tensor.numel() // ENTRIES | 1].clone()
@@ -88,12 +88,12 @@ def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
     return moved
 
 
-def checksums_of(samples: Iterable[Tensor]) -> frozenset[int]:
+def sample_checksums(samples: Iterable[Tensor]) -> frozenset[int]:
     """Returns a checksum of each sample."""
     return frozenset(zlib.crc32(sample.numpy().tobytes()) for sample in on_host(samples))
 
 
-def sketch_of(samples: Sequence[Tensor]) -> tuple[float, ...]:
+def count_sketch(samples: Sequence[Tensor]) -> tuple[float, ...]:
     """Returns a count sketch of samples on the host. It roughly preserves norms and distances."""
     if not samples:
         return ()

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Container
 from typing import NamedTuple
 
-from thinwire.script.loops import MAX_ESTIMATE_INTERVAL, Loop, progress_of
+from thinwire.script.loops import MAX_ESTIMATE_INTERVAL, Loop, loop_progress
 
 MIN_STEPS_OF_EPOCH = 8
 """The fewest steps with which a loop without a loader counts as an epoch. The inner loop that
@@ -54,7 +54,7 @@ class LoopPlan:
             step: the script's step count.
             batches: the remaining and the total batches of the epoch, if a loader feeds it.
         """
-        progress = progress_of(inspect.currentframe(), loops, step, batches)
+        progress = loop_progress(inspect.currentframe(), loops, step, batches)
         remaining, total = progress.innermost or batches or (0, 0)
         last_step, last_remaining = self._last_look
         self._last_look = (self._steps, remaining)

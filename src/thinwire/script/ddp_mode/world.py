@@ -204,7 +204,7 @@ class SharedWorld(World):
                 follower.follow(optimizer)
             while self._missing_checkpoint:
                 # Other ranks begin their rounds now, and a collective of the script may come next.
-                for optimizer in follower.optimizers_of(self._missing_checkpoint.pop(0)):
+                for optimizer in follower.find_optimizers(self._missing_checkpoint.pop(0)):
                     follower.follow(optimizer)
         follower.evaluation.called(wrapped.module, inputs)
         if is_training:
@@ -213,9 +213,9 @@ class SharedWorld(World):
                 cast(StateInOptimizer, rounds.state_keeper).forward_begins()
         follower.forward_begins(wrapped)
 
-    def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
+    def trained_models(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the wrapped modules that an optimizer trains."""
-        trained = cast(list[ReplacedModel], self.follower.wrapped_of(optimizer))
+        trained = cast(list[ReplacedModel], self.follower.wrapped_models(optimizer))
         if len({(id(wrapped.peers.group), wrapped.site.size) for wrapped in trained}) > 1:
             raise ConfigError(
                 f"one {type(optimizer).__name__} steps modules that are wrapped over different "
@@ -227,7 +227,7 @@ class SharedWorld(World):
         """Creates rounds for all of an optimizer's wrappers, with the settings of the first."""
         follower = self.follower
         saved = LOADED_STATES.get(optimizer)
-        trained = cast(list[ReplacedModel], follower.wrapped_of(optimizer))
+        trained = cast(list[ReplacedModel], follower.wrapped_models(optimizer))
         first = trained[0]
         optimizer_index = len(first.rounds_history)
         wrappers: list[Any] = [wrapped.wrapper() for wrapped in trained]

@@ -22,7 +22,7 @@ Terms that these modules share:
     sharded     each machine trains on different batches, and takes whole steps on them
     split       all machines read the same batches, and each computes a *part* of every step
     cut         what a split step divides: the samples of a batch, or the micro-batches
-    plan        each machine's share of the work; the `Dealer` assigns items according to it
+    plan        each machine's share of the work; the `StepSampler` assigns items according to it
     trainer     Hugging Face's `Trainer` or Lightning, as opposed to the script's own loop
     follower    the `ScriptFollower`, which receives the events of the patched torch functions
 """

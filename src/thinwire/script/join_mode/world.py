@@ -33,7 +33,7 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker
-from thinwire.script.join_mode.optimizers.roster import OptimizerRoster
+from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.experiment import confirm_run
 from thinwire.script.join_mode.process.fallback import fall_back
 from thinwire.script.join_mode.process.machine import (
@@ -51,7 +51,7 @@ from thinwire.script.join_mode.watch.roles import is_first_rank
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
-from thinwire.script.models import FlatWeights, models_of
+from thinwire.script.models import FlatWeights, trained_models
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import Skipper
 from thinwire.trainers.rollouts import callers
@@ -93,7 +93,7 @@ class JoinedWorld(World):
         data: the loaders and plans of this process, which are notified of the script's events.
 
     Attributes:
-        roster: the script's optimizers.
+        optimizer_registry: the script's optimizers.
         reporter: reports the script's progress to the launcher; None without a launcher.
         local: starts local steps, which work for every optimizer.
         synchronous: starts synchronous steps, where they are supported.
@@ -107,16 +107,16 @@ class JoinedWorld(World):
         self._data = data
         self._activity = data.activity
         self._train_mode = TrainModeWatch(self._mode_is_train)
-        self.roster = OptimizerRoster(data, self.follower, self._train_mode.stepped)
-        self.reporter = self.roster.reporter
-        self._activity.loaded_position = self.roster.loaded_position
+        self.optimizer_registry = OptimizerRegistry(data, self.follower, self._train_mode.stepped)
+        self.reporter = self.optimizer_registry.reporter
+        self._activity.loaded_position = self.optimizer_registry.loaded_position
         self.wrappers = DDPTracker(self.follower)
-        self.local = LocalStepping(self.roster, self.wrappers, self._train_mode)
-        self.synchronous = SynchronousStepping(self.roster, self.local)
+        self.local = LocalStepping(self.optimizer_registry, self.wrappers, self._train_mode)
+        self.synchronous = SynchronousStepping(self.optimizer_registry, self.local)
         self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
         if (channel := launcher_channel()) is not None:
             data.splitter.on_part = RankQuestions(
-                self.roster, channel, self.script_steps
+                self.optimizer_registry, channel, self.script_steps
             ).part_begins
         self._optimizers = 0
         self._is_unshared = False
@@ -143,14 +143,14 @@ class JoinedWorld(World):
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
             self._activity.capture_script_seeds()
             self._activity.has_new_optimizer = True
-            self.roster.new[optimizer] = follower.passes
+            self.optimizer_registry.new[optimizer] = follower.passes
             if has_begun:  # Models of an earlier training no longer show if the script evaluates.
                 self._activity.models.clear()
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
-        self.roster.step_of_trainer = step if self._data.splits_steps else 0
-        loaded = [optimizer for optimizer in self.roster.new if optimizer in WAS_LOADED]
+        self.optimizer_registry.step_of_trainer = step if self._data.splits_steps else 0
+        loaded = [optimizer for optimizer in self.optimizer_registry.new if optimizer in WAS_LOADED]
         has_step_count = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
         has_shards = self._data.sharding_enabled and not self._data.splits_steps
         if step and loaded and not has_step_count and has_shards and is_first_rank():
@@ -227,7 +227,7 @@ class JoinedWorld(World):
 
     def _explain_early_failure(self) -> None:
         splitter = self._data.splitter
-        cut = self._data.dealer.cut
+        cut = self._data.step_sampler.cut
         cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
         is_of_script = has_failed() and not isinstance(ending_error(), ThinwireError)
         if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
@@ -239,10 +239,10 @@ class JoinedWorld(World):
         if self._without_model:
             attempts += 1
         has_tried = min_attempts <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
-        if has_tried and not (self.roster.numbers or self._is_unshared or has_failed()):
+        if has_tried and not (self.optimizer_registry.numbers or self._is_unshared or has_failed()):
             log_warning("no-rounds", NO_STEP)
 
-    def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
+    def trained_models(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the modules that an optimizer trains; only wrapped ones if the script has any."""
         follower = self.follower
         params = params_of(optimizer)
@@ -273,15 +273,15 @@ class JoinedWorld(World):
 
     def _find_models(self, optimizer: Optimizer) -> list[nn.Module]:
         try:
-            return models_of(optimizer)
+            return trained_models(optimizer)
         except FlatWeights as error:
             self.cannot_share(str(error))
             return []
 
     def trains_alone(self, optimizer: Optimizer) -> None:
-        """Warns of trained tensors outside any module. `models_of` warns of unshared modules."""
+        """Warns of trained tensors outside any module; `trained_models` covers unshared ones."""
         is_alone = self._data.machines == 1 or self._is_unshared
-        if not is_alone and is_first_rank() and not models_of(optimizer):
+        if not is_alone and is_first_rank() and not trained_models(optimizer):
             warn_once(
                 "per-rank-tensors",
                 f"{type(optimizer).__name__} keeps stepping tensors of no module, the first of "
@@ -327,8 +327,8 @@ class JoinedWorld(World):
         if plain is not None:
             self.local.take_over(cast(CountedSteps, plain), optimizer, models)
             return
-        confirm_run(self.roster.steps_of(optimizer))
-        number = self.roster.number_of(optimizer)
+        confirm_run(self.optimizer_registry.steps_of(optimizer))
+        number = self.optimizer_registry.number_of(optimizer)
         for kind in self._kinds:
             if kind.attach(optimizer, number, models):
                 return

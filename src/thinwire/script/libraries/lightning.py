@@ -16,11 +16,11 @@ from thinwire.script.libraries.torch import (
     Call,
     after_init,
     follower,
+    get_step_counter,
     joined_world,
     machine_data,
     newest_rounds,
     patch,
-    step_counter_of,
 )
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def _patch_metrics(trainer_class: Any) -> None:
 
     def callback_metrics(trainer: Any) -> Any:
         metrics = original_getter(trainer)
-        if machine_data().has_trainer and machine_data().splitter.others.shares_losses:
+        if machine_data().has_trainer and machine_data().splitter.other_parts.shares_losses:
             scalars = {name: float(value) for name, value in metrics.items() if _is_scalar(value)}
             for name, mean in machine_data().splitter.whole_metrics(scalars).items():
                 metrics[name] = torch.full_like(metrics[name], mean)
@@ -232,7 +232,7 @@ class JoinedCallback:
         if isinstance(skipper, StepSkipper):
             if skipper.rounds is not rounds:
                 return
-            step_counter_of(rounds).lead(skipper, self._pace.total)
+            get_step_counter(rounds).lead(skipper, self._pace.total)
         step_before = trainer.global_step
         self._pace.skip()
         if self._windows is not None and trainer.global_step > step_before:
@@ -242,7 +242,7 @@ class JoinedCallback:
             self._windows.is_on_way = is_arrival and not self._pace.has_reached_end
         if rounds is not None:
             rounds.script_steps += trainer.global_step - step_before
-            if (scale := step_counter_of(rounds).scale or 1) != 1:
+            if (scale := get_step_counter(rounds).scale or 1) != 1:
                 rounds.script_steps = ceil(trainer.global_step * scale)
 
     def on_train_end(self, trainer: Any, *_: Any) -> None:

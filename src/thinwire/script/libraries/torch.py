@@ -367,7 +367,7 @@ def _params_in(optimizer: Any) -> list[Any]:
 def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""
     from thinwire.script.join_mode.data.passes import begin_pass
-    from thinwire.script.join_mode.data.subclasses import counted, length_of
+    from thinwire.script.join_mode.data.subclasses import counted, visible_length
 
     ON_CONNECT.append(restorer_of_loaders())
     watch_loaders(data.length, functools.partial(begin_pass, data))
@@ -387,7 +387,7 @@ def _shard_loaders(data: MachineData) -> None:
         cls = type(loader)
         if cls not in seen_classes and cls.__len__ is not DataLoader.__len__:
             seen_classes.add(cls)
-            patch(cls, "__len__")(functools.partial(length_of, data))
+            patch(cls, "__len__")(functools.partial(visible_length, data))
             if inspect.isgeneratorfunction(cls.__iter__):
                 patch(cls, "__iter__")(functools.partial(counted, data))
 
@@ -407,7 +407,7 @@ def joined_world() -> JoinedWorld:
     return cast("JoinedWorld", follower().world)
 
 
-def step_counter_of(rounds: Any) -> StepCounter:
+def get_step_counter(rounds: Any) -> StepCounter:
     """Returns the object that converts an optimizer's steps into steps of the fastest machine."""
     return cast("StateInStore", rounds.state_keeper).step_counter
 

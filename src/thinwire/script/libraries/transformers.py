@@ -13,10 +13,10 @@ from thinwire.base.command import command_options
 from thinwire.script.libraries.torch import (
     after_init,
     follower,
+    get_step_counter,
     joined_world,
     machine_data,
     newest_rounds,
-    step_counter_of,
 )
 
 if TYPE_CHECKING:
@@ -171,7 +171,7 @@ class JoinedCallback:
             self._pace = Pace(self._trainer, skipper)
         rounds = newest_rounds()
         if isinstance(skipper, StepSkipper):
-            step_counter_of(rounds).lead(skipper, state.max_steps)
+            get_step_counter(rounds).lead(skipper, state.max_steps)
         step_before = state.global_step
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
@@ -182,7 +182,7 @@ class JoinedCallback:
             is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
             self._windows.is_on_way = is_arrival and state.global_step + 1 < state.max_steps
         if rounds is not None:
-            scale = step_counter_of(rounds).scale or 1
+            scale = get_step_counter(rounds).scale or 1
             rounds.script_steps = ceil((state.global_step + 1) * scale)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

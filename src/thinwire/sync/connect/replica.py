@@ -30,7 +30,7 @@ from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.connect.variables import Numbers, VariableWatch
-from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts, factoring_seconds
 from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.means import Means
@@ -185,8 +185,8 @@ class LoopReplica:
         step = seconds / fraction / machines
         return StepCosts(step, Wait(), max(BLOCK, entries), factoring=factoring)
 
-    def outlook(self) -> Outlook:
-        return Outlook(exchanges=max(1, self.exchanges_of_step()))
+    def estimates(self) -> TrainingEstimates:
+        return TrainingEstimates(exchanges=max(1, self.exchanges_of_step()))
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())

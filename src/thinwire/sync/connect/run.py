@@ -30,7 +30,7 @@ from thinwire.base.ending import ending_error
 from thinwire.base.log import show_log
 from thinwire.base.private_apis.python import when_main_thread_ends
 from thinwire.base.private_apis.torch import version_of
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.errors import ConfigError
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.common.options import MachineOptions, check_command, restrict_peer_port
@@ -441,7 +441,7 @@ class Run:
     def _assign_share(self, step: Iteration, cut: Cut, data: Any) -> Share:
         step.share = Share(cut.items, list(range(cut.items)), cut.unit == "micro-batch")
         if (session := self._active_session(step)) is not None:
-            step.share = session.deal(cut, data)
+            step.share = session.assign_share(cut, data)
             step.until_reduced.enter_context(session.own_rng())
             if session.carried.is_watching and not step.reduced:
                 session.carried.batch_begins(self._objects.trained_modules())

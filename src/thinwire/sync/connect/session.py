@@ -32,11 +32,11 @@ from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
 from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.status import StatusTracker
-from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.coordination.state.phases import has_rounds
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.coordination.store.driver import Driver, followed_steps
@@ -156,7 +156,7 @@ class Session:
         )
         self.manager = self._stepper.manager
         replica.exchanges_of_step = lambda: len(self._stepper.last_exchanges)
-        self._dealer = Dealer(identity.machine)
+        self._step_sampler = StepSampler(identity.machine)
         self._checksum_of_data = 0
         self._reseed_count = 0
         self.accumulation = Accumulation(replica.objects)
@@ -232,8 +232,8 @@ class Session:
         if self.manager.group is not None:
             self._farewells = self.manager.group.mailbox.farewells
         assignment = self.manager.member.assignment
-        if self._dealer.plans[-1:] != [assignment.newest]:
-            self._dealer.follow(assignment.plans)
+        if self._step_sampler.plans[-1:] != [assignment.newest]:
+            self._step_sampler.follow(assignment.plans)
             self.tracker.status.share = assignment.newest.fractions[self._machine]
 
     def share_of(self, cut: Cut, is_in_step: bool) -> int:
@@ -398,7 +398,7 @@ class Session:
     # The stepper's callbacks; see `Caller`.
 
     def workload(self) -> Workload:
-        return Workload([1] * len(self._plan.shares), cut=self._dealer.cut, is_elastic=True)
+        return Workload([1] * len(self._plan.shares), cut=self._step_sampler.cut, is_elastic=True)
 
     def unread(self) -> Sequence[int]:
         return 0, self._replica.position + 1
@@ -431,17 +431,17 @@ class Session:
             self._objects.device, self._machine, self._replica.position, self._reseed_count
         )
 
-    def deal(self, cut: Cut, data: Any) -> Share:
+    def assign_share(self, cut: Cut, data: Any) -> Share:
         """Returns this machine's share of a step's data."""
-        if cut.unit != self._dealer.cut.unit or cut.items > self._dealer.cut.items:
-            self._dealer.cut = cut  # An epoch's last batch may be short.
+        if cut.unit != self._step_sampler.cut.unit or cut.items > self._step_sampler.cut.items:
+            self._step_sampler.cut = cut  # An epoch's last batch may be short.
         if self._stepper.has_check(OPTIMIZER):
             self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
         indices = cut.taken(shares, self._machine, cut.items)
         share = Share(cut.items, indices, cut.unit == "micro-batch", shares[self._machine] > 0)
         if share.fraction == 1:
-            share.copies = len(self._plan.takers)
+            share.copies = len(self._plan.active_machines)
         self.accumulation.batch_begins(share)
         if self.carried.is_relevant:
             self.carried.rows_are(shares)
@@ -471,14 +471,14 @@ class Session:
 
     def uncomputed_share(self, share: Share) -> list[int] | None:
         """Returns this machine's part of the uncomputed micro-batches; None if all are done."""
-        if not share.counts or self._plan.takers == [self._machine]:
+        if not share.counts or self._plan.active_machines == [self._machine]:
             return None
         local_note = json.dumps([share.items, share.indices]).encode()
         period = 2 * self._replica.position + 1
         with self._stepper.untimed(), self._stepper.waiting():
             notes = {
                 self._machine: local_note,
-                **self.manager.all_gather(local_note, self._plan.takers, period),
+                **self.manager.all_gather(local_note, self._plan.active_machines, period),
             }
         missing = set(range(share.items))
         for machine, note in notes.items():
@@ -602,7 +602,7 @@ class Session:
         if not metrics.sums:
             return values
         # A machine without a share repeats a sample, and a batch too small to split is copied.
-        authors = [machine for machine in self._plan.takers if machine in frames]
+        authors = [machine for machine in self._plan.active_machines if machine in frames]
         if self.accumulation.is_whole:
             authors = authors[:1]
         elif share.copies > 1:

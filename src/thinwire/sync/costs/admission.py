@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
+from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.sync.costs.choice import (
     DEFAULT_MIN_BITS,
     LOCAL,
@@ -41,7 +41,7 @@ NO_GAIN = (
 )
 
 
-class Outlook(NamedTuple):
+class TrainingEstimates(NamedTuple):
     """A machine's estimates about its training.
 
     Args:
@@ -64,7 +64,7 @@ def is_too_slow(probed: StepCosts) -> bool:
     return best_bits(optimistic) == best_bits(probed) == LOCAL
 
 
-def relative_speed(first_step: float, leader: Outlook) -> float:
+def relative_speed(first_step: float, leader: TrainingEstimates) -> float:
     """Estimates a newcomer's speed relative to the leader's, at most 1, from their first steps."""
     if not (first_step and leader.first_step):
         return 1.0

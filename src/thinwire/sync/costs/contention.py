@@ -46,7 +46,7 @@ def first_solo_step(reports: Reports) -> int:
     return FIRST_SOLO_STEP if shares_kernel(reports) else FIRST_SOLO_STEP_IF_VIRTUAL
 
 
-def solo_step_of(machine: int, reports: Reports, period: float) -> SoloStep | None:
+def solo_step_role(machine: int, reports: Reports, period: float) -> SoloStep | None:
     """Returns a machine's part in a solo step; None if it cannot have a neighbour.
 
     Args:

@@ -47,4 +47,4 @@ def fastest_subset(reports: Reports, slowdown: Slowdown, bits: float) -> list[in
                 [*other_reports], costs_without.seconds(bits) - costs_without.step + host_overhead
             )
         )
-    return slowdown.fastest_of(subsets, steps)
+    return slowdown.machines_to_keep(subsets, steps)

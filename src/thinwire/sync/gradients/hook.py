@@ -43,7 +43,13 @@ from thinwire.sync.gradients.collectives import (
     Swap,
     TileReduction,
 )
-from thinwire.sync.gradients.layout import BucketLayout, Budget, buffer_order, deal_tiles, shapes_of
+from thinwire.sync.gradients.layout import (
+    BucketLayout,
+    Budget,
+    assign_tiles,
+    buffer_order,
+    shapes_of,
+)
 from thinwire.sync.gradients.machines import RankGroups, machine_id, rank_groups
 from thinwire.sync.gradients.padded import PaddedGradients, TensorFeedback
 from thinwire.sync.gradients.widths import (
@@ -287,7 +293,7 @@ class GradientHookState:
             factored = LowRankBucket(u, codec, bucket.layout, self._steps)
             if bucket.owners is None:
                 return Swap(factored, factored.encode(1.0), senders)
-            shards = deal_tiles(bucket.layout, self._owner_loads)
+            shards = assign_tiles(bucket.layout, self._owner_loads)
             return TileReduction(factored, factored.encode(1.0), senders, shards)
         dense = DenseBucket(u, codec, int(bits))
         if bucket.owners is None:

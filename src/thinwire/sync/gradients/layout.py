@@ -287,7 +287,7 @@ def _rows_of_tile(rows: int, max_rows: int) -> int:
     return -(-rows // tiles)
 
 
-def deal_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
+def assign_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
     """Returns the blocks of a body that each owner sums. No tile has two owners.
 
     Args:

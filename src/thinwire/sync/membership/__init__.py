@@ -13,6 +13,6 @@ optimizer state. A group's *leader* is the member that answers such requests.
 meeting.py defines the rendezvous in the listener's store, and member.py holds one machine's status.
 candidate.py asks to be admitted to a group, and leader.py answers such requests.
 review.py periodically chooses the bit width, each machine's share of a batch, and the group's size.
-verdict.py applies the decisions that follow from an exchange.
+decisions.py applies the decisions that follow from an exchange.
 lineage.py counts the steps that a machine loses when it takes another machine's state.
 """

@@ -321,7 +321,7 @@ class Candidate:
             can_skip=replica.can_skip,
             has_state=self.freshness is Freshness.RECEIVED,
             link=self._member.link.promised,
-            first_step=replica.outlook().first_step,
+            first_step=replica.estimates().first_step,
             slow_probes=self.retry.slow_probes,
             has_local_steps=self._setup.local_steps != "impossible",
             min_bits=self._setup.min_bits,

@@ -219,15 +219,15 @@ class Leader:
             return ""  # The machines start together. Later, the model would cross the slow link.
         if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
             return why_local(costs)  # The link may be slow only for the moment.
-        outlook = self._replica.outlook()
+        estimates = self._replica.estimates()
         machines = member.machines
         is_measured = member.group is not None and member.costs.step > 0
         costs_without = member.costs if is_measured else self._replica.costs(machines)
-        added_speed = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
+        added_speed = sum(admission.relative_speed(want.first_step, estimates) for want in wants)
         costs_together = costs._replace(
             step=costs_without.step * machines / (machines + added_speed)
         )
-        if admission.local_steps_gain(costs_together, costs_without, outlook.steps_left):
+        if admission.local_steps_gain(costs_together, costs_without, estimates.steps_left):
             return ""
         return f"{why_local(costs)}, and {admission.NO_GAIN}"
 

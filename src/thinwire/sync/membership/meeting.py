@@ -155,7 +155,7 @@ class Want(NamedTuple):
         can_skip: whether its script can skip steps; else it must run through them.
         has_state: whether the machine has already been given a state.
         link: a `MeasuredLink` to the listener.
-        first_step: the duration of the machine's first step; see `Outlook`.
+        first_step: the duration of the machine's first step; see `TrainingEstimates`.
         slow_probes: how many times in a row the machine has had to stand by for a slow link.
         has_local_steps: False for a program that calls `thinwire.connect`.
         min_bits: see `Setup`.

@@ -95,7 +95,7 @@ class Member:
         self.choice: Choice | None = None
         self.costs = StepCosts(0.0, Wait(), 1)
         self.fallback: Fallback | None = None
-        self.expected = set(plans[-1].takers) - {identity.machine}
+        self.expected = set(plans[-1].active_machines) - {identity.machine}
         self.can_share = True
         self.has_met = False
         self.has_trained = False
@@ -217,7 +217,7 @@ class Member:
     @property
     def shares_steps(self) -> bool:
         """Whether the current plan assigns samples of synchronous steps to other machines."""
-        return self.fallback is None and self.assignment.newest.takers != [self.machine]
+        return self.fallback is None and self.assignment.newest.active_machines != [self.machine]
 
     def take_whole_steps(self) -> None:
         """Gives this machine all samples from now on, unless the run takes local steps."""

@@ -23,7 +23,12 @@ from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.slowdown import Slowdown, who_trains
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import MIN_STEPS, why_local
-from thinwire.sync.costs.contention import SOLO_STEP_GROWTH, SoloStep, first_solo_step, solo_step_of
+from thinwire.sync.costs.contention import (
+    SOLO_STEP_GROWTH,
+    SoloStep,
+    first_solo_step,
+    solo_step_role,
+)
 from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.membership.member import Member
@@ -139,7 +144,7 @@ class Reviewer:
             return transfer_seconds + self._trial_cost
         has_user_set_speed = any(report.step.speed for report in reports.values())
         if member.machine in plan.members and (
-            has_user_set_speed or len(plan.takers) == workload.cut.capacity
+            has_user_set_speed or len(plan.active_machines) == workload.cut.capacity
         ):
             return math.inf  # No timing would give it a share.
         return transfer_seconds + MIN_STEPS * local_report.step.seconds
@@ -239,7 +244,7 @@ class Reviewer:
         plan = self._member.assignment.newest
         steps = [report.step for report in reports.values()]
         is_timed = all(step.seconds and step.plan == plan.number for step in steps)
-        return is_timed and plan.takers == [*reports]
+        return is_timed and plan.active_machines == [*reports]
 
     def _is_settled(self, reports: Reports) -> bool:
         choice = self._member.choice
@@ -255,7 +260,7 @@ class Reviewer:
         steps = index - self._first_index
         if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
             self._next_solo_step = SOLO_STEP_GROWTH * steps
-            self.solo_step = solo_step_of(self._member.machine, reports, period)
+            self.solo_step = solo_step_role(self._member.machine, reports, period)
 
 
 def may_be_local(reports: Reports) -> bool:
@@ -269,5 +274,5 @@ def _members_without_share(assignment: Assignment, frames: Frames, workload: Wor
     if not assignment.newest.splits_steps or workload.cut.capacity < 2:
         return idle
     # An unsplit batch was loaded before any plan was known, so an earlier plan's steps may follow.
-    active_machines = {machine for plan in assignment.plans for machine in plan.takers}
+    active_machines = {machine for plan in assignment.plans for machine in plan.active_machines}
     return {m for m in idle if not (frames.infos[m].is_whole and m in active_machines)}

@@ -15,7 +15,7 @@ MAX_BUCKET = 15_000_000
 of pinned memory, whose size is a power of two."""
 
 
-def buckets_of(
+def split_into_buckets(
     sizes: Sequence[int], least: int = MIN_BUCKET, most: int = MAX_BUCKET
 ) -> list[range]:
     """Returns the indices of each bucket's tensors, given the number of elements of each tensor.
@@ -23,9 +23,9 @@ def buckets_of(
     A tensor with more than `most` elements gets a bucket of its own, which `pieces_of` divides.
 
     Example:
-        >>> buckets_of([900, 10, 50, 50, 100, 30], least=100)
+        >>> split_into_buckets([900, 10, 50, 50, 100, 30], least=100)
         [range(0, 1), range(1, 6)]
-        >>> buckets_of([10, 900, 50, 50, 100, 30], least=100, most=150)
+        >>> split_into_buckets([10, 900, 50, 50, 100, 30], least=100, most=150)
         [range(0, 1), range(1, 2), range(2, 4), range(4, 6)]
     """
     remaining = sum(sizes)
@@ -56,11 +56,11 @@ def pieces_of(span: slice, most: int = MAX_BUCKET, unit: int = BLOCK) -> list[sl
     return list(map(slice, [span.start, *ends], [*ends, span.stop]))
 
 
-def shards_of(entries: int, owners: Sequence[int]) -> dict[int, range]:
+def owner_shards(entries: int, owners: Sequence[int]) -> dict[int, range]:
     """Returns the blocks of a bucket that each owner sums; a tiny bucket has fewer owners.
 
     Example:
-        >>> shards_of(5 * 128, [0, 3])
+        >>> owner_shards(5 * 128, [0, 3])
         {0: range(0, 2), 3: range(2, 5)}
     """
     ends = [blocks_of(entries) * (index + 1) // len(owners) for index in range(len(owners))]

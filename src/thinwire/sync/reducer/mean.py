@@ -27,11 +27,23 @@ from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import BLOCK, blocks_of, sections_of
 from thinwire.sync.gradients.bucket import BucketCodec, DenseBucket, LowRankBucket
 from thinwire.sync.gradients.codec import GradientCodec
-from thinwire.sync.gradients.layout import BucketLayout, Budget, buffer_order, deal_tiles, shapes_of
+from thinwire.sync.gradients.layout import (
+    BucketLayout,
+    Budget,
+    assign_tiles,
+    buffer_order,
+    shapes_of,
+)
 from thinwire.sync.gradients.padded import PaddedGradients
 from thinwire.sync.gradients.widths import is_low_rank
 from thinwire.sync.reducer.bodies import Body, DeviceBody
-from thinwire.sync.reducer.buckets import MAX_BUCKET, MIN_BUCKET, buckets_of, pieces_of, shards_of
+from thinwire.sync.reducer.buckets import (
+    MAX_BUCKET,
+    MIN_BUCKET,
+    owner_shards,
+    pieces_of,
+    split_into_buckets,
+)
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 
 MAX_CHANGES = 2
@@ -93,7 +105,7 @@ class GradientMean:
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)])).encode())
         # Where a device has no kernels, only the gradient should travel, and not the codec's state.
         self._device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
-        groups = buckets_of(sizes, least, most)
+        groups = split_into_buckets(sizes, least, most)
         order = [index for tensors in groups for index in buffer_order(self.shapes, tensors)]
         self._padded = PaddedGradients([p.shape for p in params], self._device, order)
         self.flat = self._padded.vector
@@ -180,9 +192,9 @@ class GradientMean:
             return self._shards[key]
         if is_low_rank(bits):
             loads = dict.fromkeys(owners, 0)
-            shards = [deal_tiles(layout, loads) for layout in self._low_rank_layouts(bits)]
+            shards = [assign_tiles(layout, loads) for layout in self._low_rank_layouts(bits)]
         else:
-            shards = [shards_of(entries, owners) for entries in self.entries]
+            shards = [owner_shards(entries, owners) for entries in self.entries]
         self._shards = {key: shards}
         return shards
 

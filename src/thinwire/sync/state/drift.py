@@ -50,7 +50,7 @@ class Drift(NamedTuple):
     buffers: float
 
 
-def check_of(
+def make_drift_check(
     step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor], sizes: Tensor
 ) -> ReplicaCheck:
     """Returns the check of an optimizer's tensors, and of the sizes of its codec."""

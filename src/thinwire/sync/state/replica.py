@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
-from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.state.states import Steps
 
@@ -43,7 +43,7 @@ class Replica(Protocol):
     def costs(self, machines: int) -> StepCosts:
         """Estimates the costs of a step that `machines` machines share, ignoring the link."""
 
-    def outlook(self) -> Outlook:
+    def estimates(self) -> TrainingEstimates:
         """Returns the estimates that decide whether another machine would speed up the run."""
 
     def is_finite(self) -> bool:

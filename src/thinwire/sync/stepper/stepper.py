@@ -54,7 +54,7 @@ from thinwire.sync.reducer.means import Means
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.reducer.skips import SkipWatch
 from thinwire.sync.reducer.statistics import read_statistics, write_statistics
-from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.drift import make_drift_check
 from thinwire.sync.state.repair import Occasion
 from thinwire.sync.stepper.summary import Advice, StepSummary
 
@@ -500,7 +500,7 @@ class Stepper:
         is_due = self.manager.repairs.step_ends(optimizer) or was_skipped or is_next_to_last
         if is_due and (mean := self._means.by_number.get(state.mean)) is not None:
             weights, buffers = self._caller.compared_tensors(optimizer)
-            state.check = check_of(step, optimizer, weights, buffers, mean.codec.sizes)
+            state.check = make_drift_check(step, optimizer, weights, buffers, mean.codec.sizes)
 
     def repair(self, occasion: Occasion) -> None:
         """Gives the model the leader's weights, if the machines have drifted apart too far."""

@@ -18,11 +18,11 @@ from thinwire.transport.listener.connection import Connection
 from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Muted
 
-FAR, LARGE = 0.01, PIECE
-"""A client opens several TCP connections (lanes) if the round-trip time exceeds `FAR` seconds, and
-an object is larger than `LARGE` bytes."""
+LANES_MIN_RTT, LANES_MIN_BYTES = 0.01, PIECE
+"""A client opens several TCP connections (lanes) if the round-trip time exceeds `LANES_MIN_RTT`
+seconds, and an object is larger than `LANES_MIN_BYTES` bytes."""
 CLOSE_TIMEOUT = 2.0
-NARROW = 1 << 17
+LANES_MIN_BANDWIDTH = 1 << 17
 """A bandwidth in bytes per second. Below it, lanes would drop each other's packets, and stall."""
 
 
@@ -76,7 +76,9 @@ class PortStore(Store):
 
     def create(self, name: str, data: bytes) -> bool:
         connection = self._connected()
-        needs_lanes = connection.trip > FAR and len(data) > LARGE and not self._is_narrow
+        needs_lanes = (
+            connection.trip > LANES_MIN_RTT and len(data) > LANES_MIN_BYTES and not self._is_narrow
+        )
         if needs_lanes and self._lanes == 1:
             self._lanes = LANES
             connection.close()
@@ -89,8 +91,8 @@ class PortStore(Store):
             self._unanswered.setdefault(name, set()).add(data[:START])
             raise
         finally:
-            if len(data) >= LARGE // 4:  # A smaller object shows only the latency.
-                self._is_narrow = len(data) < NARROW * (REAL.monotonic() - start_time)
+            if len(data) >= LANES_MIN_BYTES // 4:  # A smaller object shows only the latency.
+                self._is_narrow = len(data) < LANES_MIN_BANDWIDTH * (REAL.monotonic() - start_time)
         return stored_prefix in self._unanswered.pop(name, ()) or created
 
     def get(self, name: str) -> bytes | None:

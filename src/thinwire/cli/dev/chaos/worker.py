@@ -20,7 +20,7 @@ from torch import Tensor
 
 from thinwire.algorithm.ledger import Ledger, fold
 from thinwire.algorithm.serialization.frame import HEADER, Kind, length
-from thinwire.algorithm.stats import KEYS, category_of
+from thinwire.algorithm.stats import KEYS, frame_category
 from thinwire.base.host import Bytes
 from thinwire.cli.demos.demo.train import Digits
 from thinwire.cli.dev.chaos.baseline import H, backward, network, optimizer_of
@@ -148,7 +148,7 @@ class FaultyTransport:
         sources = [take.source for take in step.recvs]
         for at, (source, frame) in enumerate(zip(sources, frames, strict=True)):
             # Gossip continues if a message is missing, and asks again; any other kind must arrive.
-            may_drop = source != self.rank and category_of(frame) == KEYS[Kind.UPDATE]
+            may_drop = source != self.rank and frame_category(frame) == KEYS[Kind.UPDATE]
             if may_drop and self._faults.lost():
                 frames[at] = b""
         return frames

@@ -5,7 +5,7 @@
     frozen.py     finds the frozen tensors that differ, and decides whether to replace them
     requests.py   those requests, as objects in the store
     provider.py   decides when a machine stores its model; upload.py stores it in a thread
-    room.py       slows the rounds down meanwhile, to spare the receiver's link
+    catch_up_wait.py  slows the rounds down meanwhile, to spare the receiver's link
 
 local_steps/store_rounds/chunks.py has the format, and local_steps/store_rounds/cache.py the cache
 on a machine's own disk.

@@ -58,7 +58,7 @@ MISSING_SECONDS = 3.0
 
 
 @dataclass(frozen=True)
-class Others:
+class PeerQueries:
     """Queries about the other machines, answered from their heartbeats.
 
     Args:
@@ -123,7 +123,7 @@ class Downloader:
         config: WorkerConfig,
         whole: WholeModel,
         cache: DiskCache | None,
-        others: Others,
+        others: PeerQueries,
         meter: TransferMeter,
         model_bytes: int,
         system: System,
@@ -481,7 +481,7 @@ class Downloader:
             )
             if not (yield from self._has_asked(f"{self._config.rank}.frozen.")):
                 yield from self._ask(None, tensors)
-            if reason := (yield from requests.refusal_of(self._request)):
+            if reason := (yield from requests.read_refusal(self._request)):
                 yield from self._stop_asking()
                 raise ConfigError(
                     f"this machine's frozen tensor {tensors[0]!r} differs from that of the run in "

@@ -52,7 +52,7 @@ def refuse(request: Request, reason: str) -> Create:
     return Create(f"{FOLDER}/{request.name}.no", reason.encode())
 
 
-def refusal_of(name: str) -> StoreCoroutine[str]:
+def read_refusal(name: str) -> StoreCoroutine[str]:
     """Returns why the request of this name was refused; "" if it was not."""
     reason = yield from get(f"{FOLDER}/{name}.no")
     return one_line((reason or b"").decode(errors="replace"), 200)

@@ -16,7 +16,7 @@ from thinwire.coordination.store.calls import (
 )
 from thinwire.coordination.store.driver import Driver
 from thinwire.coordination.store.layout import RoundManifest
-from thinwire.local_steps.join_protocol.model.download import Downloader, Others
+from thinwire.local_steps.join_protocol.model.download import Downloader, PeerQueries
 from thinwire.local_steps.join_protocol.model.provider import ModelProvider
 from thinwire.local_steps.join_protocol.model.requests import Request
 from thinwire.local_steps.join_protocol.model.upload import Uploader
@@ -222,11 +222,11 @@ class ModelSync:
         yield from self.provider.serve(worker, last, may_begin)
 
 
-def _peer_queries(membership: MachineMembership) -> Others:
+def _peer_queries(membership: MachineMembership) -> PeerQueries:
     """Returns the queries about the other machines that a download needs."""
     if membership.channel is None:  # Without heartbeats, any of them may have the model.
-        return Others(lambda: membership.size > 1, may_get_model=lambda: False, is_guess=True)
-    return Others(
+        return PeerQueries(lambda: membership.size > 1, may_get_model=lambda: False, is_guess=True)
+    return PeerQueries(
         have_model=lambda: bool(holding(membership.peers, membership.folder)),
         may_get_model=lambda: any(peer.state in RUNNING for peer in membership.peers.values()),
     )

@@ -20,7 +20,7 @@ from thinwire.local_steps.join_protocol.state.run_state import (
     Metadata,
     MostAdvanced,
     RunState,
-    most_advanced_of,
+    most_advanced_machine,
 )
 from thinwire.local_steps.store_rounds.manifests import ModelLost
 
@@ -42,7 +42,7 @@ class ModelContest:
     def refuse_older_model(self, base: int, step: int) -> StoreCoroutine[None]:
         """Raises `ModelLost` if an older model has replaced this machine's while it was silent."""
         last = yield from self._run.model.downloader.last_manifest()
-        run_model = most_advanced_of(last)
+        run_model = most_advanced_machine(last)
         if last and run_model and (last.base or 0) != base and run_model.step < step:
             raise ModelLost(f"the run has gone back from step {step} to {run_model.step}")
 
@@ -55,7 +55,7 @@ class ModelContest:
         """Logs the models that other machines have discarded."""
         if self._machine in metadata:
             self.dropped_step = 0
-        kept_model = most_advanced_of(manifest)
+        kept_model = most_advanced_machine(manifest)
         for machine, entry in metadata.items():
             if kept_model is not None and entry.sender.dropped and machine != self._machine:
                 if not self._has_logged_replacement and entry.sender.dropped <= kept_model.step:
@@ -72,7 +72,7 @@ class ModelContest:
         assert local_model is not None
         while True:
             last = yield from self._run.model.downloader.last_manifest()
-            run_model = most_advanced_of(last)
+            run_model = most_advanced_machine(last)
             # An earlier attempt by this machine may have failed after writing its manifest.
             if (
                 run_model is not None
@@ -106,7 +106,7 @@ class ModelContest:
             return None  # The checkpoint may be left over from another experiment.
         while True:
             last = yield from run.model.downloader.last_manifest()
-            run_model = most_advanced_of(last) or MostAdvanced(0, state.first_step, [])
+            run_model = most_advanced_machine(last) or MostAdvanced(0, state.first_step, [])
             # A checkpoint from between two rounds counts steps that its weights lack.
             lead = 0 if state.is_alone else 2 * _longest_round(run.site.H, last)
             if step <= run_model.step + lead:
@@ -141,7 +141,7 @@ class ModelContest:
         self, state: RunState, step: int, last: RoundManifest | None
     ) -> StoreCoroutine[RoundManifest | None]:
         local_model = MostAdvanced(self._machine, step, [])
-        run_model = most_advanced_of(last)
+        run_model = most_advanced_machine(last)
         manifest = yield from self._run.replace_model(state, local_model, last)
         if manifest is not None:
             _log_kept_model(local_model, run_model.step if run_model else state.first_step)

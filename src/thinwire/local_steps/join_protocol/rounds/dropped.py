@@ -23,7 +23,7 @@ from thinwire.local_steps.join_protocol.model.download import Downloader
 from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT, Uploader
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
 from thinwire.local_steps.join_protocol.state.members import MachineMembership
-from thinwire.local_steps.join_protocol.state.run_state import RunState, most_advanced_of
+from thinwire.local_steps.join_protocol.state.run_state import RunState, most_advanced_machine
 from thinwire.local_steps.store_rounds.membership import read_membership
 
 
@@ -66,7 +66,7 @@ class Standby:
             self._refuse_after_unpublished_end(self._state.step)
             self._warn_of_lost_steps(self._state.step)
             raise
-        stored = most_advanced_of(last)
+        stored = most_advanced_machine(last)
         step = self._state.step if stored is None else stored.step
         self._refuse_after_unpublished_end(step)
         if not self._active_machines & at_work(self._channel.view().peers):

@@ -50,6 +50,7 @@ from thinwire.coordination.store.calls import (
 )
 from thinwire.coordination.store.layout import DEFAULT_WAIT, SETTINGS, WITH_CHUNKS, RoundManifest
 from thinwire.errors import ConfigError
+from thinwire.local_steps.join_protocol.model.catch_up_wait import CatchUpWait
 from thinwire.local_steps.join_protocol.model.frozen import (
     FINGERPRINTS,
     frozen_fingerprints,
@@ -57,7 +58,6 @@ from thinwire.local_steps.join_protocol.model.frozen import (
 )
 from thinwire.local_steps.join_protocol.model.provider import CHECKPOINT_INTERVAL
 from thinwire.local_steps.join_protocol.model.requests import withdraw
-from thinwire.local_steps.join_protocol.model.room import Room
 from thinwire.local_steps.join_protocol.model.sync import ModelSync
 from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
@@ -92,7 +92,7 @@ from thinwire.local_steps.join_protocol.state.run_state import (
     RunState,
     has_ended,
     merged_stages,
-    most_advanced_of,
+    most_advanced_machine,
     with_most_advanced,
 )
 from thinwire.local_steps.runtime.pacer import Pacer
@@ -194,7 +194,7 @@ class JoinProtocol(StoreRounds):
         self.on_metadata: list[Callable[[Metadata], None]] = []
         self.on_round_end: list[Callable[[], object]] = []
         self._environment = environment
-        self._room = Room()
+        self._catch_up_wait = CatchUpWait()
         self._round_start = Clock()
         self._outages_before_round = 0
         self._total_with_others: int | None = None
@@ -253,7 +253,7 @@ class JoinProtocol(StoreRounds):
         if self.membership.takes_over:
             state.missed_until = state.step
             state.repeats_round = self.rank in members.posted
-            worker.count_workers(len(self.membership.takers))
+            worker.count_workers(len(self.membership.active_machines))
             self.driver.offline_after = OFFLINE_AFTER
         self.driver.has_joined = True
         self._look_for_next_phase()
@@ -483,13 +483,20 @@ class JoinProtocol(StoreRounds):
             finally:
                 self.transfers.end()
         had_outage = self.driver.outages > outages
-        if had_outage or self._updates.is_held or len(membership.takers) == 1 or not counts:
+        if (
+            had_outage
+            or self._updates.is_held
+            or len(membership.active_machines) == 1
+            or not counts
+        ):
             round.mark_disturbed()  # The round's duration says nothing about the link.
         if counts:
             is_direct = self.route_kind == "listener" and membership.size == 2
             round.set_transferred(self._updates.seconds(is_direct))
             # The membership logs the first round alone, unless it is the first of the run.
-            self._warn_if_alone(worker.round - 1, membership.excused(), min(2, worker.round))
+            self._warn_if_alone(
+                worker.round - 1, membership.excused_machines(), min(2, worker.round)
+            )
             yield from self._end_round(round, number, before)
         # The last call of the round may have reached a new listener.
         if had_outage and self._incarnation.restores_lost_store():
@@ -540,7 +547,9 @@ class JoinProtocol(StoreRounds):
         if channel is None:
             return False
         round.mark_disturbed()
-        standby = Standby(self.state, self.membership.takers, channel, self._model.downloader)
+        standby = Standby(
+            self.state, self.membership.active_machines, channel, self._model.downloader
+        )
         last = yield from standby.wait()
         return last is not None and last.of is not None and last.of[1] >= round.worker.round
 
@@ -604,7 +613,7 @@ class JoinProtocol(StoreRounds):
         self, worker: Worker, decision: Decision, has_posted: bool
     ) -> StoreCoroutine[None]:
         if has_posted:
-            self._room.round_adds(sum(map(len, decision.frames.values())))
+            self._catch_up_wait.round_adds(sum(map(len, decision.frames.values())))
         return self._model.after_round(worker, decision, has_posted)
 
     def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
@@ -621,7 +630,7 @@ class JoinProtocol(StoreRounds):
     def holds_back(self) -> bool:
         """Returns whether the round must wait, to spare the link of a machine that catches up."""
         peers = self.membership.peers
-        machine = self._room.waits_for(peers, self.system.monotonic())
+        machine = self._catch_up_wait.waits_for(peers, self.system.monotonic())
         if machine is not None:
             self._updates.is_held = True
             self._model.downloader.keep_ranks_waiting()
@@ -673,7 +682,7 @@ class JoinProtocol(StoreRounds):
         if not isinstance(H, Stages):
             return manifest
         if H.auto:
-            H = next_stages(H, round, metadata, self._pacer, self._room)
+            H = next_stages(H, round, metadata, self._pacer, self._catch_up_wait)
         return replace(manifest, stages=H.since(0)[-STAGES_IN_MANIFEST:])
 
     # The schedule of H="auto".
@@ -730,12 +739,12 @@ class JoinProtocol(StoreRounds):
         self.membership.log_changes(round, manifest, self._manifests.last)
 
     def _workers_after(self, manifest: RoundManifest) -> int:
-        return len(self.membership.takers or manifest.ranks)
+        return len(self.membership.active_machines or manifest.ranks)
 
     def _follow(self, manifest: RoundManifest | None) -> None:
         super()._follow(manifest)
         if manifest is not None:
-            self.state.most_advanced = most_advanced_of(manifest)
+            self.state.most_advanced = most_advanced_machine(manifest)
             self._follow_stages(manifest.stages)
             self.state.base = manifest.base or 0
             # Without a share, this machine has nothing to add to the round's steps.

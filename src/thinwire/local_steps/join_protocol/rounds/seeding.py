@@ -9,7 +9,7 @@ from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import Channel
-from thinwire.coordination.membership.peers import holding, seed_machine_of
+from thinwire.coordination.membership.peers import holding, seed_machine_from_peers
 from thinwire.coordination.membership.waits import FIRST_REMINDER
 from thinwire.coordination.state.phases import Phase
 from thinwire.coordination.store.calls import (
@@ -62,7 +62,7 @@ def choose_seed_machine(
     while SETTINGS not in (yield Names("")):
         must_decide = (yield from now()) - start_time > DEFAULT_WAIT
         peers = {m: peer for m, peer in membership.peers.items() if membership.is_at_start(m)}
-        chosen = seed_machine_of(peers, machine, default, local_step, must_decide)
+        chosen = seed_machine_from_peers(peers, machine, default, local_step, must_decide)
         if chosen is not None:
             if chosen == machine != default and local_step:
                 log_warning(

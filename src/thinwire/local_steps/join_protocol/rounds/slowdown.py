@@ -67,13 +67,15 @@ class SlowRounds:
             round_start: this machine's counters at the start of the round.
             is_disturbed: whether an outage or a model transfer may have held up the run.
         """
-        active = {machine: metadata[machine] for machine in plan.takers if machine in metadata}
+        active = {
+            machine: metadata[machine] for machine in plan.active_machines if machine in metadata
+        }
         reports = _reports_in(active).values()
         whole_step_seconds = [
             report.whole for report in reports if report.is_measured and report.whole
         ]
         is_timed = all(report.seconds and report.plan == plan.number for report in reports)
-        is_complete = plan.splits_steps and 1 < len(active) == len(plan.takers)
+        is_complete = plan.splits_steps and 1 < len(active) == len(plan.active_machines)
         round_steps = round_start.steps - self._last_step
         self._last_step = round_start.steps
         if is_disturbed or not (is_complete and is_timed and whole_step_seconds):
@@ -106,7 +108,8 @@ class SlowRounds:
         if is_proven and _may_drop(metadata) and metadata.keys() >= self._active_metadata.keys():
             kept_machines = self._fastest_subset()
             return only_among(kept_machines, assignment, _reports_in(metadata), work) or assignment
-        has_ended = {*assignment.awaited} == {*plan.takers}  # The dropped machines' last steps.
+        # Whether the dropped machines' last steps have ended.
+        has_ended = {*assignment.awaited} == {*plan.active_machines}
         if plan.how == FEWER and has_ended and now >= self.retry_at:
             next_plan = plan.open_to_dropped()._replace(number=plan.number + 1)
             return assignment._replace(plans=(*assignment.plans, next_plan))
@@ -126,7 +129,8 @@ class SlowRounds:
         self.retry_at = now + seconds_to_retry(self._tries, cost)
         if self._slowdown.reviews:
             self._slowdown.warn(
-                _reports_in(self._active_metadata), who_trains(plan.takers, self._active_metadata)
+                _reports_in(self._active_metadata),
+                who_trains(plan.active_machines, self._active_metadata),
             )
         self._slowdown = Slowdown()
 
@@ -156,7 +160,7 @@ class SlowRounds:
         if len(faster_machines) > 1 and times[slowest].transferred:
             saved = 1 - times[faster_machines[-1]].transferred / times[slowest].transferred
             subsets.append(Subset(faster_machines, overhead - on_link * saved))
-        return self._slowdown.fastest_of(subsets, reports)
+        return self._slowdown.machines_to_keep(subsets, reports)
 
 
 def _reports_in(metadata: Metadata) -> Reports:

@@ -6,7 +6,7 @@ from thinwire.base.schedules import Stages
 from thinwire.coordination.store.calls import (
     StoreCoroutine,
 )
-from thinwire.local_steps.join_protocol.model.room import Room
+from thinwire.local_steps.join_protocol.model.catch_up_wait import CatchUpWait
 from thinwire.local_steps.join_protocol.state.run_state import (
     Metadata,
     first_open_round,
@@ -20,14 +20,16 @@ from thinwire.local_steps.store_rounds.manifests import (
 from thinwire.local_steps.store_rounds.metadata import largest_times
 
 
-def next_stages(stages: Stages, round: int, metadata: Metadata, pacer: Pacer, room: Room) -> Stages:
+def next_stages(
+    stages: Stages, round: int, metadata: Metadata, pacer: Pacer, catch_up_wait: CatchUpWait
+) -> Stages:
     """Returns the schedule for the manifest of a round."""
     if round == 0:
         stages = with_first_sparsity(stages, metadata[min(metadata)].update.sparsity)
     first = first_open_round(stages, round)
     reported_times = largest_times(metadata, list(Times()))
     proposed = pacer.proposal(reported_times, stages, round, first)
-    stage = room.proposal(stages.chosen[-1], proposed)
+    stage = catch_up_wait.proposal(stages.chosen[-1], proposed)
     return stages if stage is None else stages.then([stage._replace(first=first)])
 
 

@@ -14,7 +14,7 @@ from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.peers import (
     Peers,
     at_work,
-    excused,
+    excused_machines,
     longest_scripts,
     partners,
 )
@@ -25,7 +25,7 @@ from thinwire.local_steps.join_protocol.state.run_state import (
     Metadata,
     RunState,
     has_ended,
-    most_advanced_of,
+    most_advanced_machine,
     repeats_own_end,
 )
 from thinwire.local_steps.store_rounds.membership import RoundMembership
@@ -160,7 +160,8 @@ class MachineMembership:
     def trains_for_all(self) -> bool:
         """Whether the run has dropped all other machines, and has had their last samples."""
         plan = self.assignment.newest
-        return plan.how == FEWER and plan.takers == [*self.assignment.awaited] == [self._machine]
+        awaited = [*self.assignment.awaited]
+        return plan.how == FEWER and plan.active_machines == awaited == [self._machine]
 
     @property
     def incarnations(self) -> set[tuple[int, int]]:
@@ -173,9 +174,9 @@ class MachineMembership:
         return not (self.takes_over or self.assignment.newest.shares[self._machine])
 
     @property
-    def takers(self) -> set[int]:
+    def active_machines(self) -> set[int]:
         """The machines that share each step; none if each has a shard of its own."""
-        return set(self.assignment.newest.takers) if self.takes_over else set()
+        return set(self.assignment.newest.active_machines) if self.takes_over else set()
 
     @property
     def not_awaited(self) -> set[int]:
@@ -213,7 +214,7 @@ class MachineMembership:
         # Machines that evaluate at the same step need not take equally long for it.
         is_long = waited > max(PAUSE_TIMEOUT, steps_seconds / 4)
         return (
-            self._tracker.expected(peers, ranks | self.takers, members, is_long)
+            self._tracker.expected(peers, ranks | self.active_machines, members, is_long)
             - too_slow
             - members.left
         )
@@ -227,7 +228,7 @@ class MachineMembership:
         if self._repeats_finished_steps(metadata, last, members.left - metadata.keys()):
             return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
-        advanced = most_advanced_of(last)
+        advanced = most_advanced_machine(last)
         if (
             last is None
             or advanced is None
@@ -247,7 +248,7 @@ class MachineMembership:
         A slower machine never leads by a few steps, nor does an idle one. Of two machines at the
         same step, only one does.
         """
-        advanced = most_advanced_of(last)
+        advanced = most_advanced_machine(last)
         if advanced is None:
             return False
         end = max((self._seen_steps.get(machine, 0) for machine in left), default=0)
@@ -310,10 +311,10 @@ class MachineMembership:
         if last is not None and not self.takes_over:
             state.away = self._tracker.away(self.peers, {*last.ranks, *last.left})
 
-    def excused(self) -> set[int]:
+    def excused_machines(self) -> set[int]:
         """Returns the machines whose absence the log has explained already."""
         is_early = self.waited < DEFAULT_WAIT / 2
-        return excused(self.peers, is_early) | self.not_awaited | self.takers
+        return excused_machines(self.peers, is_early) | self.not_awaited | self.active_machines
 
     def log_changes(self, round: int, manifest: RoundManifest, last: RoundManifest | None) -> None:
         """Logs which other machines have come into a round, or have dropped out unexplained."""
@@ -323,7 +324,7 @@ class MachineMembership:
         before = {
             machine for machine in (last or manifest).ranks if machine < self.identity.machines
         }
-        explained = {*manifest.ranks, *manifest.left, *self.excused(), self._machine}
+        explained = {*manifest.ranks, *manifest.left, *self.excused_machines(), self._machine}
         for machine in sorted(before - explained):
             log_warning(
                 "machine-away",

@@ -128,7 +128,7 @@ class RunState:
         return state
 
 
-def most_advanced_of(manifest: RoundManifest | None) -> MostAdvanced | None:
+def most_advanced_machine(manifest: RoundManifest | None) -> MostAdvanced | None:
     """Returns the most advanced machine that a manifest names."""
     return MostAdvanced(*manifest.front) if manifest and manifest.front else None
 
@@ -140,7 +140,7 @@ def has_ended(
 
     It may have taken up to H - 1 steps after its last round. A slower machine ends with it.
     """
-    advanced = most_advanced_of(last)
+    advanced = most_advanced_machine(last)
     if advanced is None or advanced.rank not in left or advanced.rank in metadata:
         return False
     return all(
@@ -155,7 +155,7 @@ def repeats_own_end(
 
     Its machine may have died just before it saved, and the others have saved the final model.
     """
-    advanced = most_advanced_of(last)
+    advanced = most_advanced_machine(last)
     if advanced is None or advanced.rank != machine or machine not in left:
         return False
     return 1 < step <= advanced.step
@@ -176,7 +176,7 @@ def with_most_advanced(
     manifest: RoundManifest, metadata: Metadata, last: RoundManifest | None
 ) -> RoundManifest:
     """Returns a new manifest that names the most advanced machine."""
-    before = most_advanced_of(last)
+    before = most_advanced_machine(last)
     # The steps of an idle machine are not in the model.
     counted = {m: entry.script for m, entry in metadata.items() if not entry.update.is_idle}
     if before is None and not counted:

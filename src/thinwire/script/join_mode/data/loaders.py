@@ -19,8 +19,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from thinwire.base.log import LOG
-from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.shape import MachineShape
@@ -31,6 +30,7 @@ from thinwire.coordination.plans.shards import (
     shard_lengths,
     shards_by_start,
 )
+from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.data.batch_size import batch_factor
 from thinwire.script.join_mode.split.choice import (
@@ -165,7 +165,7 @@ class MachineData:
         agree: see `ScriptRNG`; None for a run that derives all orders from seeds.
 
     Attributes:
-        dealer: holds the run's plans, once `shapes` was called.
+        step_sampler: holds the run's plans, once `shapes` was called.
         splitter: gives this machine its part of each step, if a loader is split.
         splits_steps: whether the most recent training loader is split.
         samples_trained: the samples that this machine has trained on since the count was reset.
@@ -230,9 +230,9 @@ class MachineData:
         if self.wants_split and agree is not None:
             self.activity.rng = ScriptRNG(machine, self._is_alone, self._may_split_steps, agree)
         self.is_elastic = is_elastic
-        self.dealer = Dealer(machine, logs=is_first_rank)
+        self.step_sampler = StepSampler(machine, logs=is_first_rank)
         self.splitter = StepSplitter(
-            self.dealer, 2 if is_elastic else machines, self.activity, is_elastic
+            self.step_sampler, 2 if is_elastic else machines, self.activity, is_elastic
         )
         self.splitter.on_new_cut = self._cut_anew
         self.splits_steps = False
@@ -273,7 +273,7 @@ class MachineData:
             shapes = [MachineShape(s.ranks) for s in shapes]
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
         self.first_shapes = shapes
-        initial = self._initial_plans(self, shapes, self.dealer.cut)
+        initial = self._initial_plans(self, shapes, self.step_sampler.cut)
         self._adopt_first_plans(initial.plans, why_sharded or initial.why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
         # an epoch together only if each one's shard consists of whole steps.
@@ -285,7 +285,7 @@ class MachineData:
 
     def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
         """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
-        dealer = self.dealer
+        step_sampler = self.step_sampler
         if self.is_elastic and role is None:
             # Each machine draws its own batches, so it does not matter how many there are.
             self.wants_split = False
@@ -293,23 +293,23 @@ class MachineData:
             log_no_loader()
             return self._gather_shapes(0, 1, ""), ""
         if self.wants_split:
-            dealer.cut = self.splitter.cut_for(role)
-        word = dealer.cut.word if self.wants_split else ""
+            step_sampler.cut = self.splitter.cut_for(role)
+        word = step_sampler.cut.word if self.wants_split else ""
         if role is None:
             shapes = self._gather_shapes(0, 1, word)
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
-        reason = "" if self.is_elastic else why_not_split(dealer.cut, shapes)
+        reason = "" if self.is_elastic else why_not_split(step_sampler.cut, shapes)
         if reason:
-            dealer.cut = Cut("batch", why=reason)
+            step_sampler.cut = Cut("batch", reason=reason)
         return shapes, reason
 
     def _adopt_first_plans(self, plans: Sequence[Plan], why_sharded: str) -> None:
         """Adopts the run's first plans, which say whether its steps are split."""
         self.splits_steps = plans[0].splits_steps
         if not self.is_elastic:  # Start from equal shares, so that unequal shares get logged.
-            self.dealer.follow([Plan.of_all(plans[0].unit, (1,) * self.machines)])
-        self.dealer.follow(plans)
+            self.step_sampler.follow([Plan.of_all(plans[0].unit, (1,) * self.machines)])
+        self.step_sampler.follow(plans)
         self.splitter.training_begins()
         if self.splits_steps and not self.wants_split:
             raise ConfigError(
@@ -317,8 +317,8 @@ class MachineData:
                 "say so. Add --batch split, or start a new run"
             )
         if self.wants_split and not self.splits_steps:
-            self.dealer.cut = Cut("batch", why=why_sharded or TOO_SLOW)
-            log_fallback(self.dealer.cut.why, self.machines)
+            self.step_sampler.cut = Cut("batch", reason=why_sharded or TOO_SLOW)
+            log_fallback(self.step_sampler.cut.reason, self.machines)
 
     def _cut_anew(self) -> None:
         for open_pass in self.open_passes():
@@ -329,9 +329,9 @@ class MachineData:
         if cut is None:
             return
         if cut.unit != "batch":
-            self.dealer.cut = cut
+            self.step_sampler.cut = cut
         elif self.activity.counts.steps:
-            self.splitter.warn_of_whole_steps(cut.why)
+            self.splitter.warn_of_whole_steps(cut.reason)
 
     def training_begins(self) -> None:
         """Exchanges shapes with the other machines, and ignores a loader wrongly taken to train."""
@@ -342,8 +342,8 @@ class MachineData:
         is_first = self.activity.counts.backward and not self.activity.counts.steps
         if self.is_elastic and self.sharding_enabled and is_first and is_wrong:
             self._shapes = ()
-            self.dealer.cut = Cut("batch")
-            self.dealer.plans = []
+            self.step_sampler.cut = Cut("batch")
+            self.step_sampler.plans = []
             self.sharding_enabled = False
         self.shapes()
 
@@ -361,10 +361,10 @@ class MachineData:
     def _may_split(self, role: LoaderRole) -> bool:
         if not role.declared:
             # Inside a trainer's split window, a further loader serves only this machine's part.
-            return not (self.has_trainer and self.dealer.cut.unit == "micro-batch")
+            return not (self.has_trainer and self.step_sampler.cut.unit == "micro-batch")
         cut = self.splitter.cut_for(role)
         if cut.unit == "batch":  # The loader belongs to a later training in the script.
-            log_fallback(cut.why, self.machines)
+            log_fallback(cut.reason, self.machines)
         return cut.unit != "batch"
 
     @property
@@ -391,7 +391,7 @@ class MachineData:
         samples = [shape.samples for shape in shapes or self.shapes()]
         has_shards = bool(self.sharded_loaders)
         return Workload(
-            samples, self._dataset_size, self.H, self.dealer.cut, has_shards, self.is_elastic
+            samples, self._dataset_size, self.H, self.step_sampler.cut, has_shards, self.is_elastic
         )
 
     def batches_of_epoch(self) -> tuple[int, int] | None:
@@ -402,12 +402,12 @@ class MachineData:
     @property
     def plans(self) -> list[Plan]:
         """The run's plans; empty until `shapes` was called."""
-        return self.dealer.plans
+        return self.step_sampler.plans
 
     @property
     def plan(self) -> Plan:
         """The plan that applied to the last training batch of a sharded loader."""
-        return self.dealer.plan_at(*self.plan_position)
+        return self.step_sampler.plan_at(*self.plan_position)
 
     @property
     def _sharding_plans(self) -> tuple[Plan, ...]:
@@ -481,8 +481,8 @@ class MachineData:
             trains = None if open_pass is None else open_pass.is_training_pass()
             may_train = self.roles.should_shard_length(role, trains)
             if may_train and self._keeps_length(role):
-                if role.dealt_batches and purpose_of_length(role) == "mean":
-                    batches = role.dealt_batches
+                if role.assigned_batches and purpose_of_length(role) == "mean":
+                    batches = role.assigned_batches
             elif may_train:
                 purpose = "count" if self.roles.declared_accumulation else purpose_of_length(role)
                 if purpose == "count":

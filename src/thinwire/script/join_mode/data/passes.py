@@ -23,7 +23,7 @@ from weakref import ref
 import torch
 
 from thinwire.base.private_apis.torch import is_restoring_loader
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Slot
 from thinwire.coordination.plans.shards import Shard, shard_lengths
 from thinwire.errors import ConfigError

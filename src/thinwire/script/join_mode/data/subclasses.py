@@ -21,7 +21,7 @@ def yields_shard(cls: Any) -> bool:
     return cls.__iter__ is DataLoader.__iter__ or not NAMES_OF_TORCHS_ITERATOR.isdisjoint(names)
 
 
-def length_of(data: MachineData, own_length: Callable[[Any], int], loader: Any) -> int:
+def visible_length(data: MachineData, own_length: Callable[[Any], int], loader: Any) -> int:
     """Returns the length that the script sees, given the subclass's `__len__`."""
     calls = data.lengths_given
     length = own_length(loader)

@@ -27,7 +27,7 @@ from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.plans.shards import Shard
 from thinwire.local_steps.store_rounds.metadata import DataEvidence, RoundMetadata
-from thinwire.script.checks.verdict import OTHER_STEP
+from thinwire.script.checks.comparison import OTHER_STEP
 from thinwire.script.join_mode.data.loaders import DataPosition, MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.optimizers.overlap import (

@@ -75,7 +75,7 @@ class DDPTracker:
         keeper = cast(StateInStore, rounds.state_keeper)
         keeper.in_block = any(wrapper in self.in_block for wrapper in wrappers)
         rounds.after_inner_step.append(partial(self._after_step, rounds, wrappers))
-        trained = self.follower.wrapped_of(rounds.inner)
+        trained = self.follower.wrapped_models(rounds.inner)
         if trained:
             rounds.watch_wrapper(trained[0].wrapper, rounds.peers.name, in_site=True)
         for wrapped in trained:

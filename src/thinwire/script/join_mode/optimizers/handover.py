@@ -65,7 +65,7 @@ class Handover:
         old_plan = self._last_plan
         plan = self._last_plan = self._data.plans[-1]
         machine = self._data.machine
-        senders = sorted({*old_plan.takers} & {*plan.members})
+        senders = sorted({*old_plan.active_machines} & {*plan.members})
         if plan == old_plan or not senders or not {*plan.members} - {*old_plan.members}:
             return
         if machine == senders[0] and own_ranks()[0] == 0:

@@ -83,8 +83,8 @@ class SplitSteps:
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
         rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
-        splitter.others.on_wait.append(self._timer.leave_out)
-        rounds.on_detach.callback(splitter.others.on_wait.remove, self._timer.leave_out)
+        splitter.other_parts.on_wait.append(self._timer.leave_out)
+        rounds.on_detach.callback(splitter.other_parts.on_wait.remove, self._timer.leave_out)
 
     @property
     def is_idle(self) -> bool:
@@ -117,7 +117,7 @@ class SplitSteps:
         )
         if data.splits_steps:
             parts = self._take_parts(counts.backward - self._counts.backward)
-            plan = data.dealer.valid_plan(parts[0].plan)
+            plan = data.step_sampler.valid_plan(parts[0].plan)
             step = step._replace(fraction=fmean(part.fraction for part in parts), plan=plan.number)
             self._check(step, plan)
         self._counts = counts
@@ -151,7 +151,7 @@ class SplitSteps:
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
         splitter = self._splitter
-        active_machines = len(plan.takers)
+        active_machines = len(plan.active_machines)
         is_whole = step.fraction > 0.999 and active_machines > 1
         # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
         is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
@@ -164,7 +164,7 @@ class SplitSteps:
     def take_update_info(self) -> UpdateInfo:
         """Returns the weight and the idle flag of the update for the steps since the last call."""
         weight = round(float(self._weight))
-        lacks_share = self._data.machine not in self._data.plans[-1].takers
+        lacks_share = self._data.machine not in self._data.plans[-1].active_machines
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
         self._weight = 0
         self._idle_steps = 0

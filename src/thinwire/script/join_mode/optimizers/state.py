@@ -29,7 +29,7 @@ from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
+from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
@@ -513,7 +513,7 @@ class StateInStore(StateKeeper):
 
         Otherwise Adam's state would remember the larger noise for many steps.
         """
-        usual = 1 / len({*self._data.plans[-1].takers, self._data.machine})
+        usual = 1 / len({*self._data.plans[-1].active_machines, self._data.machine})
         ratio = self._data.splitter.parts[-1].fraction / usual
         for p in params_of(self._rounds.inner) if ratio < 1 else ():
             if p.grad is not None:
@@ -556,7 +556,7 @@ class StateInStore(StateKeeper):
         for call in self.on_step:
             call()
         if data.splits_steps and not data.has_trainer:
-            data.dealer.skims = self.steps_behind > MAX_READ_AHEAD
+            data.step_sampler.skims = self.steps_behind > MAX_READ_AHEAD
         if self.passes_step:
             self.step_counter.step_is_passed()
             return

@@ -20,10 +20,10 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.dealer import StepWeights
 from thinwire.coordination.plans.log import log_wrong_ratio
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.plans.step_sampler import StepWeights
 from thinwire.coordination.plans.stored import store_plans
 from thinwire.coordination.plans.streak import MIN_ROUNDS
 from thinwire.coordination.store.calls import unless_stopped
@@ -76,7 +76,7 @@ class StepCounter:
         self._data = data
         self._protocol = protocol
         self._rounds = rounds
-        self._planning = Planning(protocol, rounds.runner, data.dealer, data.work, _store)
+        self._planning = Planning(protocol, rounds.runner, data.step_sampler, data.work, _store)
         rounds.on_detach.callback(self._planning.resign)
         self._speed = command_options()["join"].get("speed") or 0.0
         self._rounds_seen = 0
@@ -172,8 +172,11 @@ class StepCounter:
         """Runs after each step that the optimizer has really taken, before any round."""
         data = self._data
         steps = data.activity.counts.steps
-        if data.dealer.leader is None or steps - data.leader_stepped_at > MAX_STEPS_WITHOUT_LEADER:
-            data.dealer.leader = self._planning
+        if (
+            data.step_sampler.leader is None
+            or steps - data.leader_stepped_at > MAX_STEPS_WITHOUT_LEADER
+        ):
+            data.step_sampler.leader = self._planning
         if self._planning.leads:
             data.leader_stepped_at = steps
         if self._split is not None:

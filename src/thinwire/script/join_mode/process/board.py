@@ -45,7 +45,7 @@ class MachineBoard(Noticeboard):
             self._driver.drive(replace_object(_name(topic, self.member), data))
 
     def read(self, topic: str) -> dict[int, str]:
-        machines = sorted(self.others())
+        machines = sorted(self.other_members())
         peers = {} if self._channel is None else self._channel.view().peers
         texts = {}
         with suppress(ThinwireError):
@@ -57,9 +57,9 @@ class MachineBoard(Noticeboard):
                     texts[machine] = text
         return texts
 
-    def others(self) -> set[int]:
+    def other_members(self) -> set[int]:
         if self._channel is None or not self._is_elastic:
-            return super().others()
+            return super().other_members()
         peers = self._channel.view().peers
         return self.running() | {m for m, peer in peers.items() if peer.state == "finished"}
 

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from thinwire.base.system import REAL
 from thinwire.coordination.machine.channel import RESTART
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.stored import read_plans, store_plans
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.data.loaders import MachineData
@@ -36,7 +36,7 @@ def fall_back(data: MachineData, reason: str) -> None:
     """Restarts the command with sharded data; returns only if it is too late for that."""
     if not _can_restart():
         return
-    choice = initial_plans(data, data.first_shapes, Cut("batch", why=reason))
+    choice = initial_plans(data, data.first_shapes, Cut("batch", reason=reason))
     if not choice.plans[0].splits_steps:
         _restart()
 
@@ -49,7 +49,7 @@ def confirm_split(data: MachineData) -> None:
     # The model may have been built after the machines chose what to split.
     cuts = [open_pass.cut for open_pass in data.open_passes() if open_pass.cut is not None]
     if cuts and all(cut.unit == "batch" for cut in cuts):
-        splitter.fall_back(cuts[0].why)
+        splitter.fall_back(cuts[0].reason)
     splitter.fall_back = None
     drive = training_driver().drive
     drive(store_plans(data.plans[:1]))

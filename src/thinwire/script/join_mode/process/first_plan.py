@@ -20,12 +20,12 @@ from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.warning import log_warning
 from thinwire.coordination.membership.rendezvous import SpeedInfo
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import (
     EQUAL_IF_ESTIMATED,
     Workload,
-    speeds_of,
+    relative_speeds,
     step_ratio_for,
 )
 from thinwire.coordination.plans.shape import MachineShape
@@ -124,7 +124,7 @@ def plans_at_start(
         if max(shares) < sum(shares):
             return InitialPlans([Plan.of_all(cut.unit, shares, source)])
     elif options.get("batch") == "split":
-        yield Create(WHY_SHARDED, cut.why.encode())
+        yield Create(WHY_SHARDED, cut.reason.encode())
 
     if SETTINGS in (yield Names("")):
         # An earlier release started this run without a plan, and already sharded its data.
@@ -132,7 +132,7 @@ def plans_at_start(
     else:
         plan = yield from _sharded_plan(machine, shapes, speed_infos, work, has_loader)
     yield from store_plans([plan])
-    return InitialPlans((yield from read_plans(work)), cut.why)
+    return InitialPlans((yield from read_plans(work)), cut.reason)
 
 
 def _sharded_plan(
@@ -166,9 +166,9 @@ def _sharded_plan(
             ]
             source = "estimated"
     if source != "remembered":
-        # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
+        # These times are only ratios: `relative_speeds` must not take them for a few milliseconds.
         step_times = [seconds / min(step_times) for seconds in step_times]
-    speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
+    speeds = relative_speeds(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
     steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
     return Plan.of_all("batch", steps, source)
 

@@ -16,7 +16,7 @@ from thinwire.base.system import REAL
 from thinwire.base.traffic import LinkMeter
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.rendezvous import exchange_shapes
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.shape import MachineShape
 from thinwire.coordination.state.phases import Phase

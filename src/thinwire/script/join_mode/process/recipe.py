@@ -72,7 +72,7 @@ class TrainingRecipe(NamedTuple):
                 [options.get(name) for name in ("preset", "arguments", "settings")], sort_keys=True
             ),
             SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
-            "what is split": data.dealer.cut.in_words,
+            "what is split": data.step_sampler.cut.in_words,
             SYSTEM: native.NAME,
         }
         probe: Probe = []

@@ -21,7 +21,7 @@ the machines exchange during a step.
     decisions.py  detects a script that makes decisions based on its loss
     script_frames.py  the script's stack frames, and their scalar tensors
     methods.py    lets `reads` and `addends` see a script's scalars
-    others.py     asks the other machines for their divisors and losses
+    other_parts.py  asks the other machines for their divisors and losses
     part.py       the part of a step that one machine computes
     counts.py     finds a loop that counts the samples which it receives
     figures.py    finds a loop that computes a metric from its part of a batch

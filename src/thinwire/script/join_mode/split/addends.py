@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.script.join_mode.split.graph import Output, is_layer, operands_of, outputs_before
+from thinwire.script.join_mode.split.graph import Output, grad_operands, is_layer, outputs_before
 from thinwire.script.join_mode.split.methods import patch_scalars
-from thinwire.script.join_mode.split.terms import factor_of
+from thinwire.script.join_mode.split.terms import scalar_factor
 
 _SIGNS = {"__add__": 1, "__radd__": 1, "__iadd__": 1, "__sub__": -1, "__isub__": -1}
 _OPERANDS = "thinwire.operands"
@@ -53,7 +53,7 @@ def _operand_record(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | 
     return False, operand, sign
 
 
-def addends_of(node: Any, value: float | None, terms: Collection[Any]) -> Addends | None:
+def term_contributions(node: Any, value: float | None, terms: Collection[Any]) -> Addends | None:
     """Returns the contribution of each term to a scalar; None if that cannot be determined.
 
     Args:
@@ -61,11 +61,11 @@ def addends_of(node: Any, value: float | None, terms: Collection[Any]) -> Addend
         value: the scalar's value; None if it is not known.
         terms: the nodes of the sums and means over samples.
     """
-    operand_nodes = [operand.node for operand in operands_of(node)]
+    operand_nodes = [operand.node for operand in grad_operands(node)]
     if _OPERANDS in node.metadata:
         return _addends_of_sum(node.metadata[_OPERANDS], operand_nodes, terms)
-    if node not in terms and (factors := factor_of(node)):
-        addends = addends_of(operand_nodes[0], None, terms)
+    if node not in terms and (factors := scalar_factor(node)):
+        addends = term_contributions(operand_nodes[0], None, terms)
         if addends is not None and (number := float(factors[0].value)):
             factor = 1 / number if factors[0].divides else number
             return {term: factor * addend for term, addend in addends.items()}
@@ -80,7 +80,9 @@ def _addends_of_sum(
     total: Addends = defaultdict(float)
     for has_node, value, sign in operands:
         addends = (
-            addends_of(nodes.pop(0), float(value), terms) if has_node else {None: float(value)}
+            term_contributions(nodes.pop(0), float(value), terms)
+            if has_node
+            else {None: float(value)}
         )
         if addends is None:
             return None

@@ -14,7 +14,7 @@ import torch
 from numpy import ndarray
 from torch import Tensor
 
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan, Slot
 from thinwire.script.join_mode.split.counts import IGNORED_LABEL
 from thinwire.script.join_mode.split.coupling import BatchShape
@@ -85,12 +85,12 @@ class BatchCutter:
         if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
             plan = None
             if self.is_cutting and (whole := self._splitter.one_machine) is not None:
-                _, plan = self._splitter.dealer.deal(whole, slot)
+                _, plan = self._splitter.step_sampler.assign(whole, slot)
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
-        select, plan = self._splitter.dealer.deal(self._cut, slot)
+        select, plan = self._splitter.step_sampler.assign(self._cut, slot)
         if self._stays_whole(plan):
-            is_copy = self._splitter.dealer.machine != min(plan.takers)
+            is_copy = self._splitter.step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
         positions = select(samples)
@@ -101,8 +101,12 @@ class BatchCutter:
         whole_steps = self._splitter.whole_steps
         if whole_steps.has_ended:
             return False
-        dealer = self._splitter.dealer
-        if dealer.skims or dealer.machine not in plan.takers or self._splitter.needs_steady_rows:
+        step_sampler = self._splitter.step_sampler
+        if (
+            step_sampler.skims
+            or step_sampler.machine not in plan.active_machines
+            or self._splitter.needs_steady_rows
+        ):
             whole_steps.end()
         return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
 

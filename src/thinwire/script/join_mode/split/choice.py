@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.watch.roles import is_first_rank
 
@@ -21,8 +21,8 @@ def why_not_split(local_cut: Cut, shapes: Sequence[tuple[int, int, int, str]]) -
     for machine, (*_, word) in enumerate(shapes):
         if not word:
             return f"machine {machine} has begun this run without --batch split"
-    if local_cut.why:
-        return local_cut.why
+    if local_cut.reason:
+        return local_cut.reason
     for machine, shape in enumerate(shapes):
         if shape[:3] != shapes[0][:3]:
             first_text, other_text = (" x ".join(map(str, s[:3])) for s in (shapes[0], shape))

@@ -21,9 +21,9 @@ from torch.autograd.graph import GradientEdge
 
 from thinwire.script.join_mode.split.graph import (
     Output,
+    grad_operands,
     is_function_of_weights,
     is_layer,
-    operands_of,
     outputs_before,
 )
 
@@ -127,7 +127,7 @@ def _is_square(output: Output, batch: BatchShape) -> bool:
 
 
 def _is_product_of_outputs(square: Output) -> bool:
-    return len(operands_of(square.node)) == 2 and square.node.name().startswith(("Mm", "Cdist"))
+    return len(grad_operands(square.node)) == 2 and square.node.name().startswith(("Mm", "Cdist"))
 
 
 def _has_diagonal(head: _Head) -> bool:
@@ -153,7 +153,7 @@ def _has_mixed_rows(head: _Head) -> bool:
 
 def _has_cross_terms(head: _Head) -> bool:
     # A pass to an earlier layer would cross the later ones, which takes memory and hits BatchNorm.
-    operands = (operand for output in head.outputs for operand in operands_of(output.node))
+    operands = (operand for output in head.outputs for operand in grad_operands(output.node))
     earlier = {edge.node for edge in outputs_before(operands, lambda _: True, inf)}
     last = [output for output in head.outputs if output.node not in earlier]
     for gradient in head.gradients(last, create_graph=True)[:MAX_PROBES]:

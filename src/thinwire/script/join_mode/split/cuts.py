@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 
 MIN_SAMPLES_FOR_BATCH_NORM = 8
 """The statistics of fewer samples are so noisy that the model learns less."""
@@ -54,16 +54,16 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
         ['micro-batch', 'sample']
     """
     if recipe.has_groups:
-        return Cut("batch", why="the trainer generates groups of answers for several batches")
+        return Cut("batch", reason="the trainer generates groups of answers for several batches")
     batch_cut = _cut_of_batch(recipe, machines)
     if recipe.window >= machines and not (recipe.prefers_batch and batch_cut.unit == "sample"):
         return Cut("micro-batch", recipe.window)
     return batch_cut
 
 
-def for_one_machine(why: str) -> Cut:
+def for_one_machine(reason: str) -> Cut:
     """Returns the cut of a step that is a single item, so that only one machine gets a share."""
-    return Cut("sample", 1, why=why)
+    return Cut("sample", 1, reason=reason)
 
 
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
@@ -85,4 +85,4 @@ def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
         reason = f"BatchNorm would see fewer than {min_size} of a batch's {batch} samples"
     else:
         return Cut("sample", batch, min_size, multiple)
-    return Cut("batch", why=reason)
+    return Cut("batch", reason=reason)

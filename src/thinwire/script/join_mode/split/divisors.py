@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.script.join_mode.split.addends import addends_of, is_watching_sums, watch_sums
-from thinwire.script.join_mode.split.graph import operands_of
+from thinwire.script.join_mode.split.addends import is_watching_sums, term_contributions, watch_sums
+from thinwire.script.join_mode.split.graph import grad_operands
 from thinwire.script.join_mode.split.identities import TermNames
-from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.scalars import ScalarPart
 from thinwire.script.join_mode.split.shares import DivisorShares, LossPart, are_close
 from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalized_weights
@@ -55,7 +55,7 @@ class Weighing(NamedTuple):
         if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
             return next(iter(self.scales.values())) * local_value  # This avoids a GPU sync.
         value = float(local_value)
-        addends = addends_of(node, value, self.scales)
+        addends = term_contributions(node, value, self.scales)
         if addends is None:
             return _common_value(list(self.scales.values()), 1.0) * value
         pairs = ((self.scales.get(term, 1.0), addend) for term, addend in addends.items())
@@ -94,7 +94,7 @@ class LossDivisors:
     """Weights the backward passes of one training.
 
     Args:
-        others: queries the machines that compute the other parts.
+        other_parts: queries the machines that compute the other parts.
         names: identifies loss terms across machines.
 
     Attributes:
@@ -106,8 +106,10 @@ class LossDivisors:
             is then its sample count, and each rank corrects for its own divisors.
     """
 
-    def __init__(self, others: OtherParts | None = None, names: TermNames | None = None) -> None:
-        self._other_parts = others or OtherParts()
+    def __init__(
+        self, other_parts: OtherParts | None = None, names: TermNames | None = None
+    ) -> None:
+        self._other_parts = other_parts or OtherParts()
         self.shares = DivisorShares(self._other_parts)
         self._names = names or TermNames()
         self.has_sum = False
@@ -144,7 +146,7 @@ class LossDivisors:
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
             self._check([float(divisor) for divisor in divisors], samples, is_first)
-            self._check_shapes([operands_of(term.node)[0].shape for term in terms], samples)
+            self._check_shapes([grad_operands(term.node)[0].shape for term in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
         self.has_sum = max(scales) > 1
@@ -168,7 +170,7 @@ class LossDivisors:
         weights = [float(divisor) for divisor in divisors]
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
         nodes = [term.node for term in terms]
-        addends = addends_of(graph.scalars[0], value, nodes)
+        addends = term_contributions(graph.scalars[0], value, nodes)
         if addends is None:
             values = [0.0] * len(terms)
             rest = _common_value(scales, 1.0) * value

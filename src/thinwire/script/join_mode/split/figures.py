@@ -26,7 +26,7 @@ from torch import Tensor
 
 from thinwire.base.private_apis.python import names_of
 from thinwire.base.warning import log_warning
-from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.reads import has_had_pass
 from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside, is_of_library
 from thinwire.script.join_mode.split.terms import Factor, LossGraph
@@ -106,10 +106,10 @@ class FigureWatch:
         has_read_loss: whether the loop has read the value of a scalar that has an autograd graph.
     """
 
-    def __init__(self, activity: Activity, others: OtherParts) -> None:
+    def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
         self.has_read_loss = False
         self._activity = activity
-        self._other_parts = others
+        self._other_parts = other_parts
         self._watched: list[_Watched] = []
         # The functions whose uses of a tensor are not metrics of the script's loop.
         self._ignored: set[CodeType] = set()

@@ -31,7 +31,7 @@ class Output(NamedTuple):
         return shape_of_output(self.node, self.number)
 
 
-def operands_of(node: Any) -> list[Output]:
+def grad_operands(node: Any) -> list[Output]:
     """Returns the operands of an operation that require a gradient."""
     return [Output(*edge) for edge in node.next_functions if edge[0] is not None]
 
@@ -46,7 +46,7 @@ def outputs_before(
         output = queue.popleft()
         yield output
         if len(seen) < max_nodes and passes(output.node):
-            new = [edge for edge in dict.fromkeys(operands_of(output.node)) if edge not in seen]
+            new = [edge for edge in dict.fromkeys(grad_operands(output.node)) if edge not in seen]
             seen.update(new)
             queue.extend(new)
 
@@ -59,13 +59,13 @@ def sizes_of_weights(node: Any) -> list[int]:
 def weights_of(node: Any) -> list[Any]:
     """Returns the trained tensors that an operation takes."""
     weights = []
-    for operand in operands_of(node):
+    for operand in grad_operands(node):
         earlier = operand.node
         for _ in range(MAX_HOPS):
             if len(earlier.next_functions) == 1 and earlier.next_functions[0][0] is not None:
                 # An embedding takes only its weight, too, but its result has another size.
-                is_same_size = prod(operands_of(earlier)[0].shape) == prod(operand.shape)
-                earlier = operands_of(earlier)[0].node if is_same_size else earlier
+                is_same_size = prod(grad_operands(earlier)[0].shape) == prod(operand.shape)
+                earlier = grad_operands(earlier)[0].node if is_same_size else earlier
         if hasattr(earlier, "variable") and earlier.variable.numel() > 1:
             weights.append(earlier.variable)
     return weights
@@ -86,5 +86,5 @@ def is_function_of_weights(output: Output) -> bool:
 
 def depends_on_samples(node: Any) -> bool:
     """Returns whether a loss term depends on the samples, unlike a penalty on the weights."""
-    operands = outputs_before(operands_of(node), lambda n: not is_layer(n))
+    operands = outputs_before(grad_operands(node), lambda n: not is_layer(n))
     return any(is_layer(output.node) and not is_function_of_weights(output) for output in operands)

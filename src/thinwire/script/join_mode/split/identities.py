@@ -9,7 +9,12 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from thinwire.base.private_apis.torch import saved_in
-from thinwire.script.join_mode.split.graph import is_layer, operands_of, outputs_before, weights_of
+from thinwire.script.join_mode.split.graph import (
+    grad_operands,
+    is_layer,
+    outputs_before,
+    weights_of,
+)
 from thinwire.script.join_mode.split.terms import Term
 
 SELECTIONS = ("Index", "MaskedSelect")
@@ -36,7 +41,7 @@ class TermNames:
 
     def identify(self, term: Term, divisor: float | Tensor, samples: int) -> TermId:
         """Returns the identity of a term in a part that has `samples` samples."""
-        operands = operands_of(term.node)
+        operands = grad_operands(term.node)
         marks = {term.node.name()}
         for node, _ in outputs_before(operands, lambda n: not is_layer(n)):
             marks.update(map(self._layer_name, weights_of(node)))

@@ -34,7 +34,7 @@ class StepPart(NamedTuple):
 
 
 def weight_in_mean(
-    weight: float | Tensor, parts: Sequence[StepPart], takers: int
+    weight: float | Tensor, parts: Sequence[StepPart], active_machines: int
 ) -> float | Tensor:
     """Returns a step's weight, which is divided among the machines if each computes all of it.
 
@@ -42,8 +42,8 @@ def weight_in_mean(
     next split step would get N times the rounding error.
 
     Example:
-        >>> weight_in_mean(6, [StepPart(1 / 8)], takers=8), weight_in_mean(48, [StepPart()], 8)
+        >>> weight_in_mean(6, [StepPart(1 / 8)], 8), weight_in_mean(48, [StepPart()], 8)
         (6, 6.0)
     """
-    is_copied = takers > 1 and all(part.fraction == 1 for part in parts)
-    return weight / takers if is_copied else weight
+    is_copied = active_machines > 1 and all(part.fraction == 1 for part in parts)
+    return weight / active_machines if is_copied else weight

@@ -22,7 +22,7 @@ from thinwire.script.join_mode.split.addends import watch_sums
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.identities import TermNames
 from thinwire.script.join_mode.split.methods import patch_function, patch_scalars
-from thinwire.script.join_mode.split.others import OtherParts, weighted_mean
+from thinwire.script.join_mode.split.other_parts import OtherParts, weighted_mean
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.scalars import ScalarPart, whole_scalar
 from thinwire.script.join_mode.split.script_frames import is_of_library
@@ -54,7 +54,7 @@ class LossReads:
     """Intercepts the loss scalars that a script reads during one part of a step.
 
     Args:
-        others: queries the machines that compute the other parts.
+        other_parts: queries the machines that compute the other parts.
         present_part: returns this machine's current part and whether it counts toward the step, or
             None during an evaluation.
         names: identifies loss terms across machines.
@@ -62,11 +62,11 @@ class LossReads:
 
     def __init__(
         self,
-        others: OtherParts,
+        other_parts: OtherParts,
         present_part: Callable[[], tuple[StepPart, bool] | None],
         names: TermNames | None = None,
     ) -> None:
-        self._other_parts = others
+        self._other_parts = other_parts
         self._present_part = present_part
         self._is_watching = False
         self._passes = 0

@@ -9,8 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.script.join_mode.split.others import weighted_mean
-from thinwire.script.join_mode.split.shares import TERMS_OF_NOTE, LossPart, are_ambiguous, total_of
+from thinwire.script.join_mode.split.other_parts import weighted_mean
+from thinwire.script.join_mode.split.shares import (
+    TERMS_OF_NOTE,
+    LossPart,
+    are_ambiguous,
+    total_divisor,
+)
 
 
 class ScalarPart(NamedTuple):
@@ -78,5 +83,5 @@ def _sum_of_terms(parts: Sequence[ScalarPart]) -> float:
     for part in parts:
         for name, index in part.loss.by_name().items():
             if divisor := part.loss.divisors[index]:  # A term without any label is NaN.
-                whole += part.values[index] * divisor / total_of(name, losses)
+                whole += part.values[index] * divisor / total_divisor(name, losses)
     return whole

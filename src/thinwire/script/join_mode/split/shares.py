@@ -14,7 +14,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from thinwire.script.join_mode.split.identities import TermId
-from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.other_parts import OtherParts
 
 REGULAR_PASSES = 32
 """The machines stop exchanging divisors once a single weight has sufficed in this many passes."""
@@ -59,8 +59,8 @@ class DivisorShares:
         is_ambiguous: whether it was ever unclear which of this part's terms another part lacked.
     """
 
-    def __init__(self, others: OtherParts) -> None:
-        self._other_parts = others
+    def __init__(self, other_parts: OtherParts) -> None:
+        self._other_parts = other_parts
         self._group: object = ()
         self._regular_passes = 0
         self._needs_shares = False
@@ -135,7 +135,7 @@ class DivisorShares:
         if self._has_other_terms:
             by_divisor = False  # The first divisor may belong to another term in each part.
             self.is_ambiguous |= are_ambiguous(parts)
-            totals = [total_of(name, parts) for name in local_part.by_name()]
+            totals = [total_divisor(name, parts) for name in local_part.by_name()]
         else:
             totals = self._totals_of_same_terms(parts, by_divisor)
         if len(parts) < 2 or not 0 < fraction < 1:
@@ -172,7 +172,7 @@ def _has_term_per_sample(terms: int, samples: float) -> bool:
     return terms >= MIN_TERMS_OF_LOOP and terms % samples == 0
 
 
-def total_of(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
+def total_divisor(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
     """Returns the divisor that a term has in the whole batch."""
     matches = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
     total = sum(part.divisors[index] for part, index in matches)

@@ -1,9 +1,9 @@
 """Gives this machine its part of each step, and weights the loss of that part.
 
 The *cut* says whether a batch's samples or a step's micro-batches are divided. A *plan* gives each
-machine's share of them, and the *dealer* assigns the items accordingly. A batch's *place* is its
-epoch and its index. A machine is *idle* if it has no share: its script still computes a small part,
-but that part does not count.
+machine's share of them, and the *step sampler* assigns the items accordingly. A batch's *place* is
+its epoch and its index. A machine is *idle* if it has no share: its script still computes a small
+part, but that part does not count.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
-from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.cut import Cut
+from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.choice import log_one_machine
 from thinwire.script.join_mode.split.counts import CountWatch, line_that_skips_short_batches
 from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
@@ -37,7 +37,7 @@ from thinwire.script.join_mode.split.divisors import Divisor, LossDivisors, Weig
 from thinwire.script.join_mode.split.figures import FigureWatch
 from thinwire.script.join_mode.split.identities import TermNames
 from thinwire.script.join_mode.split.modules import Modules, inspect_modules
-from thinwire.script.join_mode.split.others import OtherParts, weighted_mean
+from thinwire.script.join_mode.split.other_parts import OtherParts, weighted_mean
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import KnownTerms, LossGraph
@@ -89,7 +89,7 @@ class StepSplitter:
     """Tracks how one process splits its steps, and the parts that its script receives.
 
     Args:
-        dealer: assigns this machine its part of each step.
+        step_sampler: assigns this machine its part of each step.
         machines: the number of machines among which a step must be divisible.
         activity: tells when the script may have created another model.
         is_elastic: whether the run is elastic, and so cannot fall back to sharding its data.
@@ -103,7 +103,7 @@ class StepSplitter:
         count: the total number of parts so far.
         began_at: the time at which the current training got its first part; 0 until then.
         losses: the loss scalars of the current step, if the machines are to average them.
-        others: queries the machines that compute the other parts.
+        other_parts: queries the machines that compute the other parts.
         decision: the source line at which the script acts on its training loss; "" if it does not.
         on_part: called before the script gets a part.
         on_batch_end: called when the script is done with a batch. The argument is the batch's place
@@ -126,9 +126,9 @@ class StepSplitter:
     """
 
     def __init__(
-        self, dealer: Dealer, machines: int, activity: Activity, is_elastic: bool = False
+        self, step_sampler: StepSampler, machines: int, activity: Activity, is_elastic: bool = False
     ) -> None:
-        self.dealer = dealer
+        self.step_sampler = step_sampler
         self.machines = machines
         self._is_elastic = is_elastic
         self.plain_steps = 0
@@ -145,8 +145,8 @@ class StepSplitter:
         self.can_skip = False
         self.one_machine: Cut | None = None
         self.losses = LossValues()
-        self.others = OtherParts()
-        self._reads = LossReads(self.others, self._present_part, TermNames(activity.models))
+        self.other_parts = OtherParts()
+        self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
         self.decision = ""
         self.on_part: Callable[[], None] = lambda: None
         self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
@@ -156,12 +156,12 @@ class StepSplitter:
         # The places of the script's current batch, and of the last batch with a backward pass.
         self._open_place: tuple[int, ...] = ()
         self._trained_place: tuple[int, ...] = ()
-        self._figures = FigureWatch(activity, self.others)
+        self._figures = FigureWatch(activity, self.other_parts)
         self.on_new_cut: Callable[[], None] = lambda: None
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._divisors = LossDivisors(self.others, TermNames(activity.models))
+        self._divisors = LossDivisors(self.other_parts, TermNames(activity.models))
         self._counts = CountWatch()
         self._carried = CarriedStateWatch()
         # The operations of each kind of loss that has been probed.
@@ -185,9 +185,9 @@ class StepSplitter:
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
-            return Cut("batch", why=NO_LOADER)
+            return Cut("batch", reason=NO_LOADER)
         cut = self._best_cut(role, is_final)
-        return for_one_machine(cut.why) if cut.why and self._is_elastic else cut
+        return for_one_machine(cut.reason) if cut.reason and self._is_elastic else cut
 
     def _best_cut(self, role: LoaderRole, is_final: bool) -> Cut:
         loop = Loop()
@@ -222,9 +222,9 @@ class StepSplitter:
     def announce(self, cut: Cut) -> None:
         """Logs once how a loader is split, after it has been seen to feed training."""
         if cut.unit == "batch":
-            self.warn_of_whole_steps(cut.why)
-        elif cut.why:
-            self._leave_to_one_machine(cut.why)
+            self.warn_of_whole_steps(cut.reason)
+        elif cut.reason:
+            self._leave_to_one_machine(cut.reason)
         elif cut not in self._logged_cuts and self.applies(cut) and is_first_rank():
             self._logged_cuts.add(cut)
             LOG.info("the machines split %s", cut.in_words)
@@ -234,19 +234,19 @@ class StepSplitter:
             self.one_machine = for_one_machine(reason)
             self._has_warned = True
             log_one_machine(reason)
-        self.dealer.cut = self.one_machine
+        self.step_sampler.cut = self.one_machine
         self._keeps_batches = True
 
     def applies(self, cut: Cut) -> bool:
         """Returns False if the cut divides nothing, or the script needs whole batches after all."""
         if cut.unit == "sample":
-            return not (self._keeps_batches or cut.why)
+            return not (self._keeps_batches or cut.reason)
         return cut.unit == "micro-batch"
 
     @property
     def cuts_batch_norm(self) -> bool:
         """Whether a BatchNorm layer sees only a part of each batch."""
-        is_cut = self.dealer.cut.unit == "sample" and self.applies(self.dealer.cut)
+        is_cut = self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
         return is_cut and self._modules is not None and self._modules.has_batch_norm
 
     @property
@@ -296,7 +296,7 @@ class StepSplitter:
             self._searched_passes += 1
             self.decision = place_of_decision(graph.scalars)
         part = self.parts[-1]
-        if part.shape is None or not self.applies(self.dealer.cut):
+        if part.shape is None or not self.applies(self.step_sampler.cut):
             self._weights.append(None)
             self._add_loss(loss, graph, Weighing())
             return
@@ -315,13 +315,13 @@ class StepSplitter:
                 "batch"
             )
         # The choice between synchronous and local steps is only made at the first step.
-        may_ask = self.others.is_open or self._activity.has_new_optimizer
+        may_ask = self.other_parts.is_open or self._activity.has_new_optimizer
         is_part = part.fraction < 1 and not is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
         if divisors.shares.is_ambiguous and is_first_rank():
             warn_once("inexact-split", OTHER_TERMS)
-        has_own_loss = self.others.losses == "none" and not self._activity.has_new_optimizer
+        has_own_loss = self.other_parts.losses == "none" and not self._activity.has_new_optimizer
         if divisors.has_sum and is_part and has_own_loss:
             self._figures.loss_is_partial_sum()
 
@@ -346,7 +346,7 @@ class StepSplitter:
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         # Machines that start together cut their first step, but form a group only in its exchange.
         will_meet = self.fall_back is not None and local_ranks() == 1
-        if self.others.group or will_meet:
+        if self.other_parts.group or will_meet:
             self.losses.add(loss, graph, weighing)
 
     def _share_losses(self) -> None:
@@ -356,7 +356,7 @@ class StepSplitter:
         divisor = self._weights[-1] if self._weights else None
         weight = float(part.weight if divisor is None else divisor)
         fraction = part.fraction * (not self.is_idle)
-        rows = self.others.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
+        rows = self.other_parts.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
         if rows:
             weights, *columns = zip(*rows, strict=True)
             step_means = (weighted_mean(column, weights) for column in columns)
@@ -370,7 +370,7 @@ class StepSplitter:
             return
         is_first = not self._probed_kinds
         self._probed_kinds.add(kind)
-        items = self.dealer.cut.items
+        items = self.step_sampler.cut.items
         reason = ""
         if couples_samples(loss, shape, not (self._modules and self._modules.has_backward_hooks)):
             reason = "the loss compares the samples of a batch with each other"
@@ -383,18 +383,18 @@ class StepSplitter:
         if reason:
             self.keep_batches(reason)
 
-    def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
+    def backward_weight(self, parts: Sequence[StepPart]) -> Divisor:
         """Returns the weight of the backward passes on `parts` since the last `take_weight`."""
         weights = [weight for weight in self._weights if weight is not None]
         # DDP gives all ranks the same weight, so the ranks must have corrected for their divisors.
-        is_valid = self.others.is_open or local_ranks() == 1
+        is_valid = self.other_parts.is_open or local_ranks() == 1
         if weights and len(weights) == len(self._weights) and is_valid:
             return sum(weights)
         return sum(part.weight for part in parts)
 
     def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
-        """Returns the weight of a finished step, as `weight_of` does, and resets the weights."""
-        weight = self.weight_of(parts)
+        """Returns a finished step's weight, as `backward_weight` does, and resets the weights."""
+        weight = self.backward_weight(parts)
         self._weights = []
         return weight
 
@@ -406,7 +406,7 @@ class StepSplitter:
         names = sorted(metrics)
         fraction = self.parts[-1].fraction * (not self.is_idle)
         numbers = [fraction, *(metrics[name] for name in names)]
-        rows = self.others.rows(f"metrics {names}", numbers, fraction)
+        rows = self.other_parts.rows(f"metrics {names}", numbers, fraction)
         if not rows:
             return {}
         fractions, *columns = zip(*rows, strict=True)
@@ -431,7 +431,7 @@ class StepSplitter:
     @property
     def is_idle(self) -> bool:
         """Whether other machines train on the samples that the script has received last."""
-        return self.dealer.is_idle(self.parts[-1].plan)
+        return self.step_sampler.is_idle(self.parts[-1].plan)
 
     def record(self, part: StepPart) -> None:
         """Records a part that the script is about to train on."""
@@ -442,7 +442,7 @@ class StepSplitter:
             self.batch_ends()
         self._open_place = part.place
         self.parts.append(part)
-        if self.fall_back is None and not self.others.group:
+        if self.fall_back is None and not self.other_parts.group:
             self.losses.clear()  # The first step may have had no exchange.
         self.on_part()
         self._reads.part_begins()
@@ -457,7 +457,7 @@ class StepSplitter:
         # The last batch of an epoch may be too short to be split, and changes no share.
         if part.fraction < 1 and part.plan is not None:
             self._carried.rows_are(part.plan.shares)
-        elif part.weight >= self.dealer.cut.items:
+        elif part.weight >= self.step_sampler.cut.items:
             self._carried.rows_are("all")
 
     def _stop_watching_model(self) -> None:
@@ -485,7 +485,7 @@ class StepSplitter:
         self._figures.backward_ended()
         if self.micro_batches_left is not None:
             self.mark_micro_batch()
-        if self.others.losses == "by notes" and not (
+        if self.other_parts.losses == "by notes" and not (
             self.micro_batches_left or self._activity.is_evaluating or is_capturing()
         ):
             self._share_losses()
@@ -498,9 +498,9 @@ class StepSplitter:
 
     def training_begins(self) -> None:
         """Resets the state that is left from the previous training."""
-        self.dealer.training_begins()
+        self.step_sampler.training_begins()
         self.plain_steps = 0
-        self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
+        self._divisors = LossDivisors(self.other_parts, TermNames(self._activity.models))
         self._counts = CountWatch()
         self._carried.passes_end()
         self._carried = CarriedStateWatch()

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 from thinwire.base.private_apis.torch import saved_in
-from thinwire.script.join_mode.split.graph import Output, depends_on_samples, operands_of
+from thinwire.script.join_mode.split.graph import Output, depends_on_samples, grad_operands
 
 LINEAR = (
     "Add", "Sub", "Rsub", "Neg", "Mul", "Div", "ToCopy", "Clone", "Alias", "View", "Reshape",
@@ -103,7 +103,7 @@ class LossGraph:
     @cached_property
     def of_samples(self) -> list[Term]:
         """The terms that depend on samples, which excludes penalties on the weights."""
-        key = self.kind, tuple(operands_of(term.node)[0].shape for term in self.terms)
+        key = self.kind, tuple(grad_operands(term.node)[0].shape for term in self.terms)
         flags = self._cache.get(key) or [depends_on_samples(term.node) for term in self.terms]
         if len(self._cache) < MAX_KNOWN:
             self._cache[key] = flags
@@ -119,11 +119,11 @@ class LossGraph:
         if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
             return
         self.scalars.append(node)
-        operands = operands_of(node)
+        operands = grad_operands(node)
         name = _op_name(node)
         reduction = saved_in(node, "reduction")
         if name in LINEAR:
-            factors = (*factors, *factor_of(node))
+            factors = (*factors, *scalar_factor(node))
             for operand in operands:
                 yield from self._terms(operand.node, factors)
         elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
@@ -166,7 +166,7 @@ def _reduces_first_dimension(node: Any, operand: Output) -> bool:
 
 def _new_term(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
     if _op_name(node) == "Sum":
-        inner = [factor for scaling in _scalings(operand) for factor in factor_of(scaling)]
+        inner = [factor for scaling in _scalings(operand) for factor in scalar_factor(scaling)]
         return Term(node, None, (*factors, *inner))
     if saved_in(node, "reduction") == SUM:
         return Term(node, None, factors)
@@ -177,22 +177,22 @@ def _new_term(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
 
 def _scalings(output: Output) -> Iterator[Any]:
     """Yields the operations that have multiplied a tensor by constants, the last one first."""
-    while _op_name(output.node) in ("Mul", "Div", "Neg") and len(operands_of(output.node)) == 1:
+    while _op_name(output.node) in ("Mul", "Div", "Neg") and len(grad_operands(output.node)) == 1:
         yield output.node
-        output = operands_of(output.node)[0]
+        output = grad_operands(output.node)[0]
 
 
 def _constant_operand(node: Any) -> Any:
     """Returns the constant operand of a product or a quotient; None if there is none."""
     name = _op_name(node)
-    if name not in ("Mul", "Div") or len(operands_of(node)) != 1:
+    if name not in ("Mul", "Div") or len(grad_operands(node)) != 1:
         return None
     if node.next_functions[0][0] is not None:
         return saved_in(node, "other")
     return saved_in(node, "self") if name == "Mul" else None
 
 
-def factor_of(node: Any) -> Sequence[Factor]:
+def scalar_factor(node: Any) -> Sequence[Factor]:
     """Returns the scalar by which an operation multiplies or divides, if it has one."""
     value = _constant_operand(node)
     if isinstance(value, Tensor):
@@ -212,6 +212,6 @@ def _was_number(value: Tensor) -> bool:
 
 def has_normalized_weights(term: Term) -> bool:
     """Returns whether a sum is a weighted mean, since its weights add up to one."""
-    constants = map(_constant_operand, _scalings(operands_of(term.node)[0]))
+    constants = map(_constant_operand, _scalings(grad_operands(term.node)[0]))
     weights = (value for value in constants if isinstance(value, Tensor) and value.numel() > 1)
     return any(abs(float(weight.sum()) - 1) < 0.01 for weight in weights)

@@ -32,7 +32,11 @@ from thinwire.script.in_step import Peers
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker, store_key
-from thinwire.script.join_mode.optimizers.roster import OptimizerRoster, arrival_of, indices_of
+from thinwire.script.join_mode.optimizers.registry import (
+    OptimizerRegistry,
+    make_arrival,
+    param_indices,
+)
 from thinwire.script.join_mode.optimizers.state import (
     IN_DATA,
     RUN,
@@ -60,7 +64,7 @@ from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
-from thinwire.script.models import models_of
+from thinwire.script.models import trained_models
 from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
 from thinwire.script.wrapped import ignored_by
 from thinwire.sync.membership.meeting import declare_local, why_not_local
@@ -78,31 +82,36 @@ class LocalStepping(Stepping):
     """Starts and ends the rounds of this process. A machine that trains alone has no rounds.
 
     Args:
-        roster: the optimizers of this process.
+        optimizer_registry: the optimizers of this process.
         wrappers: tracks the script's DDP wrappers.
         train_mode: detects the end of an evaluation.
     """
 
     def __init__(
-        self, roster: OptimizerRoster, wrappers: DDPTracker, train_mode: TrainModeWatch
+        self,
+        optimizer_registry: OptimizerRegistry,
+        wrappers: DDPTracker,
+        train_mode: TrainModeWatch,
     ) -> None:
-        self._roster = roster
-        self._data = roster.data
-        self._activity = roster.data.activity
-        self._follower = roster.follower
-        self._reporter = roster.reporter
+        self._optimizer_registry = optimizer_registry
+        self._data = optimizer_registry.data
+        self._activity = optimizer_registry.data.activity
+        self._follower = optimizer_registry.follower
+        self._reporter = optimizer_registry.reporter
         self._wrappers = wrappers
         self._train_mode = train_mode
         self._why_local = ""
         self._has_logged_local = False
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
-        if self._roster.arrive(optimizer, number) or isinstance(optimizer, BackwardSteps):
+        if self._optimizer_registry.arrive(optimizer, number) or isinstance(
+            optimizer, BackwardSteps
+        ):
             self._attach_newest(optimizer, number, models)
         else:
             self._activity.models.update(map(unwrapped_module, models))
-            trained = indices_of(training_in(optimizer), params_of(optimizer))
-            self._roster.defer(optimizer, number, trained)
+            trained = param_indices(training_in(optimizer), params_of(optimizer))
+            self._optimizer_registry.defer(optimizer, number, trained)
         return True
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
@@ -122,7 +131,7 @@ class LocalStepping(Stepping):
     def refuse_if_others_insist(self, reason: str) -> None:
         """Raises a ConfigError if this new machine needs local steps, but a running one refuses."""
         channel = launcher_channel()
-        if channel is None or own_ranks()[0] or self._roster.numbers:
+        if channel is None or own_ranks()[0] or self._optimizer_registry.numbers:
             return
         query = unless_stopped(why_not_local(reason, channel.view().peers))
         if refusal := training_driver().drive(query):
@@ -142,7 +151,7 @@ class LocalStepping(Stepping):
             self._attach_newcomer(plain, optimizer, models)
             return
         newest = newest_phase(number, len(params), rank, size)
-        current_indices = {*indices_of(training_in(optimizer), params)}
+        current_indices = {*param_indices(training_in(optimizer), params)}
         # A machine that joins later trains the initial tensors, unless a phase lists other tensors.
         first_indices = {*(newest.trained or plain.phase.trained)}
         if rank == 0 and not (plain.trained == first_indices == current_indices):
@@ -153,7 +162,9 @@ class LocalStepping(Stepping):
         except Offline as error:
             log_warning("unreachable", "%s, so this machine continues alone", error)
             LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
-            self._roster.defer(optimizer, number, sorted(plain.trained), was_cut_off=True)
+            self._optimizer_registry.defer(
+                optimizer, number, sorted(plain.trained), was_cut_off=True
+            )
 
     def _attach_newcomer(
         self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]
@@ -162,9 +173,9 @@ class LocalStepping(Stepping):
         number = plain.phase.optimizer
         if not plain.steps:
             del LOADED_STATES[optimizer]
-        await_models = arrival_of(optimizer, number).await_models
+        await_models = make_arrival(optimizer, number).await_models
         of_first_rank(lambda: training_driver().drive(await_models()), *own_ranks())
-        self._roster.numbers.remove(number)
+        self._optimizer_registry.numbers.remove(number)
         self._attach_newest(optimizer, number, models)
 
     def _attach_newest(
@@ -173,16 +184,20 @@ class LocalStepping(Stepping):
         params = params_of(optimizer)
         rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)
-        trained_indices = indices_of(training_in(optimizer), params)
+        trained_indices = param_indices(training_in(optimizer), params)
         if not (
             phase.trained
-            and (phase.number or optimizer in LOADED_STATES or self._roster.loaded_steps(optimizer))
+            and (
+                phase.number
+                or optimizer in LOADED_STATES
+                or self._optimizer_registry.loaded_steps(optimizer)
+            )
         ):
             # A machine that trains different tensors is then refused.
             phase = phase._replace(trained=trained_indices)
         with _only_phase_tensors_train(phase, params):
             if not models or phase.trained != trained_indices:
-                models = models_of(optimizer)
+                models = trained_models(optimizer)
             rounds = self.start_phase(models, optimizer, phase, was_alone)
         if not (rank or phase.number):
             _announce(phase)
@@ -220,18 +235,18 @@ class LocalStepping(Stepping):
                 "from the other machines': start a new run to fix that",
                 protocol.name, size, planned_ranks,
             )  # fmt: skip
-        script_steps = self._roster.steps_of(optimizer)
+        script_steps = self._optimizer_registry.steps_of(optimizer)
         loaded = LOADED_STATES.pop(optimizer, {})
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
         protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
-        protocol.origin_of_run = self._roster.origin_of(phase.optimizer)
+        protocol.origin_of_run = self._optimizer_registry.origin_of(phase.optimizer)
         protocol.state.is_alone = was_alone
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site = dist.group.WORLD if size > 1 else None
-        guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
+        guard = next((w.peers.guard for w in follower.wrapped_models(optimizer)), None)
         if self._reporter is not None:
             self._reporter.joins(protocol, script_steps, is_first=rank == 0)
         checks = []
@@ -239,20 +254,26 @@ class LocalStepping(Stepping):
             if self._why_local and not self._has_logged_local:
                 self._has_logged_local = True
                 log_local_steps(self._why_local)
-            self._roster.training_begins(script_steps)
+            self._optimizer_registry.training_begins(script_steps)
             if (
                 board := follower.saves.board
-            ) is not None and phase.optimizer not in self._roster.numbers:
+            ) is not None and phase.optimizer not in self._optimizer_registry.numbers:
                 resumes = bool(script_steps or phase.number)
                 checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
         rounds = follower.start_rounds(
             _trained_part(models, optimizer, has_buffers),
-            Peers(site, store_key(len(self._roster.numbers)), guard),
-            partial(StateInStore, protocol, script_steps, self._data, self._roster.sample_counts),
+            Peers(site, store_key(len(self._optimizer_registry.numbers)), guard),
+            partial(
+                StateInStore,
+                protocol,
+                script_steps,
+                self._data,
+                self._optimizer_registry.sample_counts,
+            ),
             group=protocol,
             site=site,
         )
-        self._roster.numbers.append(phase.optimizer)
+        self._optimizer_registry.numbers.append(phase.optimizer)
         if _keeper(rounds).steps_behind:
             follower.saves.has_joined_at(rounds.position)
         for check in checks:
@@ -278,7 +299,7 @@ class LocalStepping(Stepping):
         return optimizers < 2 and not why_command_is_local()
 
     def _stepped(self, rounds: ScriptRounds) -> None:
-        self._roster.stepped()
+        self._optimizer_registry.stepped()
         self._activity.models.update(map(unwrapped_module, rounds.models))
         self._activity.has_rollouts |= self._follower.evaluation.rollouts.have_trained
         self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
@@ -299,7 +320,7 @@ class LocalStepping(Stepping):
     def _rounds_ended(self, rounds: ScriptRounds) -> None:
         if not _keeper(rounds).changes_phase:
             _keeper(rounds).checks.training_ends(is_last=not self._follower.rounds)
-            self._roster.optimizer_ended()
+            self._optimizer_registry.optimizer_ended()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Ends the rounds if the machine is alone or a new phase is due; returns True if so."""
@@ -317,13 +338,13 @@ class LocalStepping(Stepping):
         replaced = old.were_replaced()
         grown = False
         if old.began_to_train():
-            model_params = _trained_part(models_of(optimizer), optimizer, False).parameters()
+            model_params = _trained_part(trained_models(optimizer), optimizer, False).parameters()
             synced_ids = {id(p) for _, p in rounds.worker.named}
             grown = bool({*map(id, model_params)} & {*map(id, training_in(optimizer))} - synced_ids)
         if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
             return False
         if rounds.worker.site.rank == 0:
-            trained = sorted({*phase.trained, *indices_of(training_in(optimizer), params)})
+            trained = sorted({*phase.trained, *param_indices(training_in(optimizer), params)})
             seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
             if replaced:  # Perhaps no other machine has these weights.
                 seed_machine = rounds.worker.members.rank
@@ -348,7 +369,9 @@ class LocalStepping(Stepping):
             return False  # The rounds continue, with only this machine's updates.
         self._interrupt(rounds, finish=True, written=False)
         phase = keeper.phase
-        self._roster.defer(rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off)
+        self._optimizer_registry.defer(
+            rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off
+        )
         return True
 
     def _interrupt(self, rounds: ScriptRounds, finish: bool, written: bool) -> None:

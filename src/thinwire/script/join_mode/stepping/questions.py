@@ -21,7 +21,7 @@ from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.membership.waits import OFFLINE_AFTER
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.coordination.store.driver import Driver
-from thinwire.script.join_mode.optimizers.roster import OptimizerRoster
+from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
 from thinwire.sync.group.notes import Notes
@@ -44,40 +44,43 @@ class RankQuestions:
     """Enables and disables the splitter's queries, unless a single-rank `SyncSession` does so.
 
     Args:
-        roster: the optimizers of this process.
+        optimizer_registry: the optimizers of this process.
         channel: the channel to the launcher.
         script_steps: returns the step count of the newest optimizer.
     """
 
     def __init__(
-        self, roster: OptimizerRoster, channel: Channel, script_steps: Callable[[], int]
+        self,
+        optimizer_registry: OptimizerRegistry,
+        channel: Channel,
+        script_steps: Callable[[], int],
     ) -> None:
-        self._roster = roster
-        self._data = roster.data
+        self._optimizer_registry = optimizer_registry
+        self._data = optimizer_registry.data
         self._channel = channel
         self._script_steps = script_steps
         self._active_machines: list[int] = []
-        self._notes = Notes(roster.data.machine)
+        self._notes = Notes(optimizer_registry.data.machine)
         self._part_start_times = deque([REAL.monotonic()], maxlen=2)
         self._has_logged = False
 
     def part_begins(self) -> None:
         """Runs before the script gets its part of a step."""
         self._part_start_times.append(REAL.monotonic())
-        follower = self._roster.follower
+        follower = self._optimizer_registry.follower
         splitter = self._data.splitter
         is_synchronous = bool(follower.synchronous)
         if is_synchronous and self._ranks == 1:
             return
         if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
-            splitter.others.close()
+            splitter.other_parts.close()
             return
-        plan = self._data.dealer.valid_plan(splitter.parts[-1].plan)
-        has_others = len(plan.members) > 1 and not self._data.dealer.skims
-        self._active_machines = plan.takers
-        group = (*plan.takers, plan.members) if has_others else ()
-        splitter.others.follow(group, self._swap, "by notes" if splitter.decision else "none")
-        if splitter.others.shares_losses and not (self._has_logged or own_ranks()[0]):
+        plan = self._data.step_sampler.valid_plan(splitter.parts[-1].plan)
+        has_others = len(plan.members) > 1 and not self._data.step_sampler.skims
+        self._active_machines = plan.active_machines
+        group = (*plan.active_machines, plan.members) if has_others else ()
+        splitter.other_parts.follow(group, self._swap, "by notes" if splitter.decision else "none")
+        if splitter.other_parts.shares_losses and not (self._has_logged or own_ranks()[0]):
             self._has_logged = True
             LOG.info(DECIDES_BY_LOSS, splitter.decision)
 
@@ -99,7 +102,7 @@ class RankQuestions:
         return driver
 
     def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
-        step = Turn(max(self._roster.numbers, default=0), self._script_steps())
+        step = Turn(max(self._optimizer_registry.numbers, default=0), self._script_steps())
         # A slower machine also evaluates and saves for longer.
         timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._part_start_times[0])
 

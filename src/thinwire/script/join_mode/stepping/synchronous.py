@@ -14,7 +14,7 @@ from thinwire.coordination.state.phases import has_rounds
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.join_mode.launcher import launcher_channel
-from thinwire.script.join_mode.optimizers.roster import OptimizerRoster, indices_of
+from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry, param_indices
 from thinwire.script.join_mode.optimizers.state import (
     training_in,
 )
@@ -50,16 +50,18 @@ class SynchronousStepping(Stepping):
     """Starts this process's `SyncSession`, and passes the script's gradient events to optimizers.
 
     Args:
-        roster: the optimizers of this process.
+        optimizer_registry: the optimizers of this process.
         local: the fallback, which is told why an optimizer cannot take synchronous steps.
     """
 
-    def __init__(self, roster: OptimizerRoster, local: LocalStepping) -> None:
-        self._roster = roster
-        self._data = roster.data
-        self._follower = roster.follower
+    def __init__(self, optimizer_registry: OptimizerRegistry, local: LocalStepping) -> None:
+        self._optimizer_registry = optimizer_registry
+        self._data = optimizer_registry.data
+        self._follower = optimizer_registry.follower
         self._local = local
-        self._steps = cast(MutableMapping[Optimizer, SynchronousSteps], roster.follower.synchronous)
+        self._steps = cast(
+            MutableMapping[Optimizer, SynchronousSteps], optimizer_registry.follower.synchronous
+        )
         self._session: SyncSession | None = None
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
@@ -85,7 +87,7 @@ class SynchronousStepping(Stepping):
         if not data.splits_steps:
             refuse_if_asked("its steps are not split")
             return False
-        reason = why_unsupported(optimizer, models, self._roster.reporter is not None)
+        reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
         if reason:
             self._local.explain(reason)
             return False
@@ -104,17 +106,17 @@ class SynchronousStepping(Stepping):
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
             if own_ranks()[0] == 0:
                 compile_kernels(params_of(optimizer), setting("outer_on"))
-            self._roster.arrive(optimizer, number, is_synchronous=True)
-            assert self._roster.reporter is not None
+            self._optimizer_registry.arrive(optimizer, number, is_synchronous=True)
+            assert self._optimizer_registry.reporter is not None
             channel = launcher_channel()
             assert channel is not None
-            tracker = self._roster.reporter.tracker
+            tracker = self._optimizer_registry.reporter.tracker
             session = self._session = SyncSession(data, channel, tracker, optimizer, reason)
             session.replica.scaler = self._current_scaler
-        passes = self._roster.new.get(optimizer, self._follower.passes - 1)
+        passes = self._optimizer_registry.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
-        trained = indices_of(training_in(optimizer), params_of(optimizer))
-        steps = self._roster.count_steps(
+        trained = param_indices(training_in(optimizer), params_of(optimizer))
+        steps = self._optimizer_registry.count_steps(
             optimizer, number, trained, SynchronousSteps, is_alone=False
         )
         self._follower.synchronize(optimizer, steps)
@@ -128,7 +130,9 @@ class SynchronousStepping(Stepping):
     def _time_whole_steps(self, optimizer: Optimizer) -> None:
         splitter = self._data.splitter
         parameters = sum(p.numel() for p in training_in(optimizer))
-        passes = self._follower.passes - self._roster.new.get(optimizer, self._follower.passes)
+        passes = self._follower.passes - self._optimizer_registry.new.get(
+            optimizer, self._follower.passes
+        )
         batches = min(passes, self._data.activity.counts.fetches)
         was_whole = splitter.parts[-1].fraction == 1
         if splitter.whole_steps.first_step_ends(parameters, batches, was_whole) and self._session:
@@ -140,10 +144,10 @@ class SynchronousStepping(Stepping):
         if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
             return
         follower = self._follower
-        if not self._roster.new and self._averaged_at == follower.passes:
+        if not self._optimizer_registry.new and self._averaged_at == follower.passes:
             return
         ids = set(map(id, params))
-        for optimizer in dict.fromkeys([*self._roster.new, *self._steps]):
+        for optimizer in dict.fromkeys([*self._optimizer_registry.new, *self._steps]):
             if ids.isdisjoint(map(id, params_of(optimizer))):
                 continue
             if optimizer not in self._steps and self._may_begin_early(optimizer):
@@ -166,7 +170,9 @@ class SynchronousStepping(Stepping):
     def _may_begin_early(self, optimizer: Optimizer) -> bool:
         """Returns whether a new optimizer is certain to take the step that is under way."""
         params = set(map(id, params_of(optimizer)))
-        other_optimizers = (other for other in self._roster.new if other is not optimizer)
+        other_optimizers = (
+            other for other in self._optimizer_registry.new if other is not optimizer
+        )
         is_only_one = all(params.isdisjoint(map(id, params_of(o))) for o in other_optimizers)
         is_new = optimizer not in self._follower.plain and not self._follower.rounds
         is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
@@ -187,7 +193,7 @@ class SynchronousStepping(Stepping):
     def backward_ended(self) -> None:
         if not (self._data.splits_steps and self._has_listener):
             return
-        for optimizer in self._roster.new or ():
+        for optimizer in self._optimizer_registry.new or ():
             self._marks[optimizer] = GradientMarks(optimizer)
         are_averaged = True
         for optimizer, steps in list(self._steps.items()):

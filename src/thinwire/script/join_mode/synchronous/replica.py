@@ -43,7 +43,7 @@ from thinwire.script.join_mode.optimizers.learned import (
 )
 from thinwire.script.join_mode.optimizers.state import training_in
 from thinwire.script.join_mode.synchronous.support import setting
-from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
@@ -145,7 +145,7 @@ class ScriptReplica:
     Attributes:
         trained: the script's optimizers and their models, keyed by the optimizer's number.
         scaler: returns the script's `GradScaler`, if it has one.
-        step_costs, step_outlook: the callbacks that implement `costs` and `outlook`.
+        step_costs, step_estimates: the callbacks that implement `costs` and `estimates`.
         lacking: the number of steps by which the received state lags the step to catch up to.
     """
 
@@ -155,7 +155,7 @@ class ScriptReplica:
         self.trained: dict[int, Trained] = {}
         self.scaler: Callable[[], Any] = lambda: None
         self.step_costs: Callable[[int], StepCosts]
-        self.step_outlook: Callable[[], Outlook]
+        self.step_estimates: Callable[[], TrainingEstimates]
         self.can_skip = False
         self.lacking = 0
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
@@ -204,8 +204,8 @@ class ScriptReplica:
     def costs(self, machines: int) -> StepCosts:
         return self.step_costs(machines)
 
-    def outlook(self) -> Outlook:
-        return self.step_outlook()
+    def estimates(self) -> TrainingEstimates:
+        return self.step_estimates()
 
     def is_finite(self) -> bool:
         return all(t.is_released or self._is_finite(t) for t in self.trained.values())

@@ -31,9 +31,9 @@ from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.membership.status import StatusTracker
-from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
 from thinwire.coordination.plans.plan import Plan, plans_in, stored_plans
 from thinwire.coordination.plans.ratio import Workload
+from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.coordination.state.phases import Phase
 from thinwire.coordination.store.driver import followed_steps
@@ -70,7 +70,7 @@ from thinwire.script.join_mode.synchronous.support import (
 from thinwire.script.join_mode.watch.advice import SEED_HINT
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.options import MachineOptions
-from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts, expected_overlap, factoring_seconds
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import is_wanted
@@ -189,7 +189,7 @@ class SyncSession:
         self._means = Means(self._placement.new_mean)
         self.replica = ScriptReplica(data, self._means)
         self.replica.step_costs = self._costs
-        self.replica.step_outlook = self._outlook
+        self.replica.step_estimates = self._estimates
         self.in_group = False
         self.why_local = why_local
         self.has_trained = False
@@ -218,9 +218,9 @@ class SyncSession:
         self._must_meet = True
         self._missed_steps = 0
 
-        # The values that were last passed to the dealer, the splitter and the log.
+        # The values that were last passed to the step sampler, the splitter and the log.
         self._plans: tuple[Plan, ...] = ()
-        self._dealer_plans: list[Plan] = []
+        self._sampler_plans: list[Plan] = []
         self._logged_batch_norm: bool | None = None
         self._whole_steps = 0
         self._whole_since = 0.0
@@ -255,7 +255,7 @@ class SyncSession:
         if data.splitter.began_at:
             stepper.note_first_step(data.splitter.began_at, self._first_step_seconds)
         data.splitter.on_micro_batch.append(stepper.timer.mark_micro_batch)
-        data.splitter.others.on_wait.append(stepper.timer.leave_out)
+        data.splitter.other_parts.on_wait.append(stepper.timer.leave_out)
         return stepper
 
     def add(self, trained: Trained) -> None:
@@ -279,7 +279,7 @@ class SyncSession:
             if not (self._must_meet or self._has_lost_group() or self._is_wanted_by_all_ranks()):
                 break
             self._has_met = not self._meet_once()
-        self._data.dealer.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
+        self._data.step_sampler.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
 
     def _has_lost_group(self) -> bool:
         """Returns whether a single-rank machine has lost its group since its last exchange."""
@@ -304,7 +304,7 @@ class SyncSession:
         catch_ups: list[CatchUp] = []
 
         def meet(stepper: Stepper) -> Any:
-            stepper.manager.member.can_share = not self._data.dealer.cut.why
+            stepper.manager.member.can_share = not self._data.step_sampler.cut.reason
             catch_up = stepper.meet()
             if catch_up is None:
                 return None
@@ -348,10 +348,10 @@ class SyncSession:
         self._must_meet = message.is_needed
         self.why_local = message.why_local
         if message.plans is not None:
-            dealer = self._data.dealer
-            dealer.follow(plans_in(message.plans, dealer.plans[-1]))
-            self._dealer_plans = dealer.plans
-            self._tracker.status.share = dealer.plans[-1].fractions[dealer.machine]
+            step_sampler = self._data.step_sampler
+            step_sampler.follow(plans_in(message.plans, step_sampler.plans[-1]))
+            self._sampler_plans = step_sampler.plans
+            self._tracker.status.share = step_sampler.plans[-1].fractions[step_sampler.machine]
         for number in message.repaired if self._size > 1 else ():
             tensors = self.replica.shared_tensors(self.replica.trained[number])
             broadcast_tensors(tensors.values(), self._device)
@@ -364,7 +364,7 @@ class SyncSession:
         manager = stepper.manager
         member = manager.member
         plans = None
-        is_followed = self._data.dealer.plans is self._dealer_plans
+        is_followed = self._data.step_sampler.plans is self._sampler_plans
         if member.assignment.plans != self._plans or not is_followed:
             self._plans = member.assignment.plans
             plans = stored_plans(self._plans)
@@ -399,9 +399,9 @@ class SyncSession:
         if self._stepper is None or self._size > 1 or mean is None or len(mean.buckets) < 2:
             return
         parts = self._new_parts()
-        if self._data.dealer.is_idle(parts[0].plan) or self._drops.is_dropping:
+        if self._data.step_sampler.is_idle(parts[0].plan) or self._drops.is_dropping:
             return
-        weight = self._weight_in_mean(self._data.splitter.weight_of(parts), parts)
+        weight = self._weight_in_mean(self._data.splitter.backward_weight(parts), parts)
         factor = quotient(weight, self._loss_scale())
         is_whole = all(part.fraction == 1 for part in parts)
         self._stepper.last_pass_begins(trained.number, Contribution(factor, is_whole))
@@ -410,8 +410,8 @@ class SyncSession:
         """Returns the step's weight, divided among the machines if each computes the whole step."""
         if parts[0].fraction < 1:
             return weight
-        plan = self._data.dealer.valid_plan(parts[0].plan)
-        return weight_in_mean(weight, parts, len(plan.takers))
+        plan = self._data.step_sampler.valid_plan(parts[0].plan)
+        return weight_in_mean(weight, parts, len(plan.active_machines))
 
     def _loss_scale(self) -> float | Tensor:
         return scale_of(self.replica.scaler(), self._device)
@@ -432,7 +432,9 @@ class SyncSession:
         if stepper is not None:
             stepper.manager.backward_ends()
         part = self._take_part()
-        self._placement.part_ends(part.fraction if self._data.dealer.cut.unit == "sample" else 1.0)
+        self._placement.part_ends(
+            part.fraction if self._data.step_sampler.cut.unit == "sample" else 1.0
+        )
         if stepper is not None:
             stepper.gradient_is_complete(
                 trained.number, trained.steps(), part.fraction, part.plan, part.has_evaluated
@@ -480,7 +482,7 @@ class SyncSession:
             self._warn_of_change(trained)
         if part.fraction < 1 and self._size == 1 and not self.has_trained:
             self._log_first_loss(trained)
-        is_counted = self._has_gradient and not self._data.dealer.is_idle(part.assigning_plan)
+        is_counted = self._has_gradient and not self._data.step_sampler.is_idle(part.assigning_plan)
         divisor, scale = read_together([part.weight if is_counted else 0.0, self._loss_scale()])
         step = trained.steps()
         gradient = Gradient(
@@ -532,12 +534,12 @@ class SyncSession:
         """Tells the splitter which machines take part in the next step."""
         splitter = self._data.splitter
         if self.why_local:
-            splitter.others.close()
+            splitter.other_parts.close()
         elif self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
             assert self._stepper is not None
             group = self._stepper.manager.member.group
             members = (group.view.group, group.view.token, *group.members) if group else ()
-            splitter.others.follow(members, self._swap_notes)
+            splitter.other_parts.follow(members, self._swap_notes)
 
     def _new_parts(self) -> list[StepPart]:
         """Returns the parts since the last exchange, the newest first."""
@@ -560,7 +562,7 @@ class SyncSession:
         if has_new_passes:
             self._weight = self._weight_in_mean(splitter.take_weight(parts), parts)
         fraction = math.fsum([part.fraction for part in parts]) / len(parts)
-        number = self._data.dealer.valid_plan(parts[0].plan).number
+        number = self._data.step_sampler.valid_plan(parts[0].plan).number
         return _StepTotal(fraction, self._weight, parts[0].plan, number, has_evaluated)
 
     def _train_alone(self, trained: Trained) -> None:
@@ -678,7 +680,7 @@ class SyncSession:
         return self._data.work()
 
     def unread(self) -> Sequence[int]:
-        return self._data.dealer.take_unread(late=0, slots_per_step=1)
+        return self._data.step_sampler.take_unread(late=0, slots_per_step=1)
 
     def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
         weights = self._means.by_number[optimizer].params
@@ -720,9 +722,9 @@ class SyncSession:
         status = self._tracker.status
         return status.steps - status.step if status.steps else None
 
-    def _outlook(self) -> Outlook:
+    def _estimates(self) -> TrainingEstimates:
         exchanges = max(1, len(self._last_exchanges))
-        return Outlook(self._first_step_seconds, self._steps_left(), exchanges)
+        return TrainingEstimates(self._first_step_seconds, self._steps_left(), exchanges)
 
     def _costs(self, machines: int) -> StepCosts:
         entries = self._entries()
@@ -730,7 +732,7 @@ class SyncSession:
         if self._times.steps:
             part, fraction = self._times.quick()
             seconds = part / fraction / machines
-        cut = self._data.dealer.cut
+        cut = self._data.step_sampler.cut
         passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
         overlap = expected_overlap(seconds / passes if self._size == 1 else 0.0, entries)
         round_time = round_seconds(entries, self._device)
@@ -793,7 +795,7 @@ class SyncSession:
 
     def script_ends(self) -> None:
         """Leaves the group."""
-        self._data.splitter.others.close()
+        self._data.splitter.other_parts.close()
         self.training_ends()
         if self._stepper is not None:
             self._stepper.close()

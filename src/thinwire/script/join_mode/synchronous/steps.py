@@ -234,7 +234,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         """Returns the steps that a trainer must skip, up to `max_steps`, and counts them."""
         skipped = int(min(max_steps, self.steps_behind))
         self.steps += skipped
-        self._data.dealer.skims = False
+        self._data.step_sampler.skims = False
         return skipped
 
     def remove_hooks(self) -> None:

@@ -90,7 +90,7 @@ class LoaderRole:
         has_lists: whether a batch sampler yields the indices of its batches.
         seen_batch_size: the size of the largest of that sampler's first batches; 0 before they are
             read.
-        dealt_batches: the number of batches that its last pass yielded, if Accelerate's
+        assigned_batches: the number of batches that its last pass yielded, if Accelerate's
             accumulation windows were split; otherwise 0.
     """
 
@@ -121,7 +121,7 @@ class LoaderRole:
     is_read: bool = False
     has_lists: bool = False
     seen_batch_size: int = 0
-    dealt_batches: int = 0
+    assigned_batches: int = 0
 
 
 class LoaderRoles:

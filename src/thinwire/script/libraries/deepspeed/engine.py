@@ -266,10 +266,10 @@ def _attach(engine: Any) -> EngineAdapter | None:
     proxy_class = type(type(real).__name__, (ProxyOptimizer,), {})
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
     confirm_run(engine.global_steps)
-    phase = Phase(world.roster.number_of(optimizer))
+    phase = Phase(world.optimizer_registry.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
     world.local.explain("DeepSpeed reduces and clips the gradients itself")
-    world.roster.arrive(optimizer, phase.optimizer)
+    world.optimizer_registry.arrive(optimizer, phase.optimizer)
     rounds = world.local.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)
 

@@ -4,5 +4,5 @@ A window is the sequence of micro-batches in one optimizer step. A machine runs 
 micro-batches, and scales their losses so that its gradient is the mean over them. One of its own
 micro-batches always comes last in the window, where DDP reduces and the optimizer steps.
 
-A `Cut` describes how a step is split, and to *deal* micro-batches is to assign them to machines.
+A `Cut` describes how a step is split, and the `StepSampler` assigns micro-batches to machines.
 """

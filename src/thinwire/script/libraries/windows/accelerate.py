@@ -130,7 +130,7 @@ class LoopWindows:
         find_cut = cache(lambda: window_cut(data, role))
         accumulates = torch.is_grad_enabled() and loop_calls(inspect.currentframe(), "accumulate")
         first_call = self._calls
-        role.dealt_batches = 0
+        role.assigned_batches = 0
         for batch in source:
             if accumulates and not self._why_no_window and (cut := find_cut()) is not None:
                 window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
@@ -143,7 +143,7 @@ class LoopWindows:
                 calls = self._calls
                 yield batch
                 accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
-        role.dealt_batches = 0 if self._why_no_window else self._calls - first_call
+        role.assigned_batches = 0 if self._why_no_window else self._calls - first_call
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
         """Reads the step's remaining micro-batches into `batches`, up to the end of the epoch."""
@@ -166,14 +166,14 @@ class LoopWindows:
         self._role = role
         self._calls_before = first_call = self._calls
         is_last = loader.end_of_dataloader
-        batches = [*window.own, *window.others]
-        count = len(window.own)
+        batches = [*window.local_batches, *window.other_batches]
+        count = len(window.local_batches)
         accumulates = True
         for number, batch in enumerate(batches, 1):
             if number > count:
                 break
             loader.end_of_dataloader = is_last and number == count
-            if window.others:
+            if window.other_batches:
                 self._data.splitter.watch_counts(batch, samples_in(batch, role.batch_size))
             if self._check is not None:
                 self._check.hands_out(batch)
@@ -188,7 +188,7 @@ class LoopWindows:
 
     def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
         """Stops splitting windows if a micro-batch of the first window shows a reason to stop."""
-        reason = check.why_not_dealt(has_stepped=is_last)
+        reason = check.why_not_assigned(has_stepped=is_last)
         if reason or is_last:
             self._check = None
         if reason:
@@ -200,13 +200,13 @@ class LoopWindows:
         self._calls += 1
         window = self._window
         number = self._calls - self._calls_before
-        if window is None or self._role is None or number > len(window.own):
+        if window is None or self._role is None or number > len(window.local_batches):
             self._window = None
             return
         if number == 1:
             window.begin(self._role)
-        if number == len(window.own):
-            accelerator.step += len(window.others)
+        if number == len(window.local_batches):
+            accelerator.step += len(window.other_batches)
 
     def backward(self, run: Callable[..., Any], loss: Tensor, **kwargs: Any) -> Any:
         """Runs the accelerator's backward pass."""

@@ -53,7 +53,7 @@ class FirstWindow:
             _FOLLOWED.append(self._largest)
             self._largest.__class__ = _Unused
 
-    def why_not_dealt(self, has_stepped: bool) -> str:
+    def why_not_assigned(self, has_stepped: bool) -> str:
         """Returns why the last micro-batch rules out splitting windows; "" if it does not."""
         if type(self._largest) is _Unused:
             self._largest.dim()  # Any operation restores the tensor's class.

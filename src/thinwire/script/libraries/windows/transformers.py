@@ -115,7 +115,9 @@ class TrainerWindows:
             # last window.
             window.pad(count)
         self._fetch = lambda source, count: self._get_batches(source, count, *args, **kwargs)
-        window.own, tokens = self._fetch(iter(window.own), len(window.own))
+        window.local_batches, tokens = self._fetch(
+            iter(window.local_batches), len(window.local_batches)
+        )
         if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
             window.begin(self._role)
         else:
@@ -149,9 +151,11 @@ class TrainerWindows:
     ) -> None:
         """Completes the step's gradient with the micro-batches of machines that have left."""
         self._data.splitter.lacks_other_parts = False
-        if not window.others or window.is_padded:
+        if not window.other_batches or window.is_padded:
             return
-        other_batches, other_tokens = self._fetch(iter(window.others), len(window.others))
+        other_batches, other_tokens = self._fetch(
+            iter(window.other_batches), len(window.other_batches)
+        )
         share = 1 / window.scale
         if tokens is not None:
             own_tokens = tokens / window.scale

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.part import StepPart
@@ -41,9 +41,9 @@ class Window:
     """Divides a step's micro-batches, at least one, between this machine and the others.
 
     Attributes:
-        own: the micro-batches that this machine runs.
-        others: the remaining micro-batches.
-        is_padded: whether `others` contains padding, which is not part of the step.
+        local_batches: the micro-batches that this machine runs.
+        other_batches: the remaining micro-batches.
+        is_padded: whether `other_batches` contains padding, which is not part of the step.
         scale: the factor that turns a loss divided by the number of all micro-batches into a mean
             over this machine's micro-batches.
     """
@@ -52,27 +52,29 @@ class Window:
         self._data = data
         self._passes = 0
         self.is_padded = False
-        select, self._plan = data.dealer.deal(cut, Slot(0, step))
+        select, self._plan = data.step_sampler.assign(cut, Slot(0, step))
         indices = set(select(len(batches)))
-        self.own = [batch for n, batch in enumerate(batches) if n in indices]
-        self.others = [batch for n, batch in enumerate(batches) if n not in indices]
-        self.scale = len(batches) / len(self.own)
+        self.local_batches = [batch for n, batch in enumerate(batches) if n in indices]
+        self.other_batches = [batch for n, batch in enumerate(batches) if n not in indices]
+        self.scale = len(batches) / len(self.local_batches)
 
     def pad(self, length: int) -> None:
         """Pads the window to `length` with micro-batches that are not run."""
-        self.is_padded = length > len(self.own) + len(self.others)
-        self.others += self.own[:1] * (length - len(self.own) - len(self.others))
-        self.scale = length / len(self.own)
+        self.is_padded = length > len(self.local_batches) + len(self.other_batches)
+        self.other_batches += self.local_batches[:1] * (
+            length - len(self.local_batches) - len(self.other_batches)
+        )
+        self.scale = length / len(self.local_batches)
 
     def in_order(self) -> list[tuple[Any, bool]]:
         """Returns the micro-batches to give the trainer, each with whether it is run here.
 
         The last one is run here, since the trainer steps its optimizer after that one.
         """
-        local_batches = [(batch, True) for batch in self.own]
+        local_batches = [(batch, True) for batch in self.local_batches]
         return [
             *local_batches[:-1],
-            *((batch, False) for batch in self.others),
+            *((batch, False) for batch in self.other_batches),
             *local_batches[-1:],
         ]
 
@@ -85,13 +87,15 @@ class Window:
                 over tokens.
         """
         data = self._data
-        samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
+        samples = sum(samples_in(batch, role.batch_size) for batch in self.local_batches)
         data.samples_trained += samples * local_ranks()
-        weight = len(self.own) if tokens is None else tokens
+        weight = len(self.local_batches) if tokens is None else tokens
         latest = data.last_passes[role]() if role in data.last_passes else None
         position = () if latest is None else latest.place
         data.splitter.record(
-            StepPart(1 / self.scale, weight, self._plan, passes=len(self.own), place=position)
+            StepPart(
+                1 / self.scale, weight, self._plan, passes=len(self.local_batches), place=position
+            )
         )
         data.splitter.lacks_other_parts = False
         data.splitter.mark_micro_batch()
@@ -100,9 +104,9 @@ class Window:
         """Runs a library's backward pass for one of this machine's micro-batches."""
         splitter = self._data.splitter
         self._passes += 1
-        splitter.micro_batches_left = len(self.own) - self._passes
+        splitter.micro_batches_left = len(self.local_batches) - self._passes
         try:
             return run(loss * self.scale, *args, **kwargs)
         finally:
-            if len(self.own) <= self._passes:
+            if len(self.local_batches) <= self._passes:
                 splitter.micro_batches_left = None

@@ -34,7 +34,7 @@ MISSED_STEP = (
 CHECK_PRECISION = "Use the same precision on all machines, and run `thinwire doctor` on this one"
 
 
-class Verdicts:
+class ExchangeDecisions:
     """Applies the outcome of each exchange to one machine."""
 
     def __init__(

@@ -61,7 +61,7 @@ from thinwire.transport.listener.address import SCHEME
 Counted = TypeVar("Counted", bound=CountedSteps)
 
 
-class OptimizerRoster:
+class OptimizerRegistry:
     """The state of this process's optimizers that both local and synchronous steps need.
 
     Args:
@@ -154,8 +154,10 @@ class OptimizerRoster:
         find = partial(self._find_first_members, optimizer, number, is_synchronous)
         members = of_first_rank(find, *own_ranks())
         if members and data.is_elastic and not self.follower.rounds:
-            active_machines = members[: data.dealer.cut.capacity or None]
-            data.dealer.plans = [Plan.equal(data.plans[-1].unit, active_machines, data.machines)]
+            active_machines = members[: data.step_sampler.cut.capacity or None]
+            data.step_sampler.plans = [
+                Plan.equal(data.plans[-1].unit, active_machines, data.machines)
+            ]
         return bool(members)
 
     def origin_of(self, number: int) -> str:
@@ -188,7 +190,7 @@ class OptimizerRoster:
             return []
         steps = self.steps_of(optimizer)
         folder = Phase(number, training=own_training().number).folder
-        arrival = arrival_of(optimizer, number)
+        arrival = make_arrival(optimizer, number)
         drive = training_driver().drive
         if data.is_elastic:
             recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
@@ -206,7 +208,9 @@ class OptimizerRoster:
         nbytes = sum(p.nbytes for p in training_in(optimizer))
         # With synchronous steps, machines that train alone give their state on request.
         awaits_models = not is_synchronous
-        members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers, awaits_models))
+        members = drive(
+            arrival.first_members(steps, nbytes, data.plans[-1].active_machines, awaits_models)
+        )
         return members or ([data.machine] if self.follower.rounds else [])
 
     def defer(
@@ -217,7 +221,9 @@ class OptimizerRoster:
         channel = launcher_channel()
         assert channel is not None
         if not self.follower.rounds:
-            data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
+            data.step_sampler.plans = [
+                Plan.equal(data.plans[-1].unit, [data.machine], data.machines)
+            ]
         kind = partial(PlainSteps, channel=channel, was_cut_off=was_cut_off)
         plain = self.count_steps(optimizer, number, trained, kind, is_alone=True)
         self.follower.defer(optimizer, plain)
@@ -287,7 +293,7 @@ class OptimizerRoster:
             self.reporter.training_ends()
 
 
-def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
+def make_arrival(optimizer: Optimizer, number: int) -> Arrival:
     """Returns the `Arrival` through which the optimizer with this number joins the run."""
     channel = launcher_channel()
     assert channel is not None
@@ -307,7 +313,7 @@ def _name_in_rounds(number: int, param_count: int) -> str | None:
     return None if run is None else str(run.get("origin", ""))
 
 
-def indices_of(subset: list[Tensor], params: list[Tensor]) -> list[int]:
+def param_indices(subset: list[Tensor], params: list[Tensor]) -> list[int]:
     """Returns the indices in `params` of the tensors in `subset`."""
     subset_ids = set(map(id, subset))
     return [index for index, p in enumerate(params) if id(p) in subset_ids]

@@ -1,8 +1,7 @@
 """The single rule that assigns the items of a step to machines.
 
 The items are a step's micro-batches, a batch's samples, or the batches that all machines train on
-in one cycle of their step ratio. To *deal* items is to assign them, and a `Cut` describes the items
-into which a step is split.
+in one cycle of their step ratio. A `Cut` describes the items into which a step is split.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from thinwire.coordination.plans.plan import Unit
 GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
-def dealt(
+def assigned_indices(
     items: int, shares: Sequence[int], machine: int, step: int = 0, least: int = 1, shift: int = 0
 ) -> list[int]:
     """Returns the indices of the items that a machine takes in a step.
@@ -37,9 +36,9 @@ def dealt(
         shift: the index at which the first machine's items begin.
 
     Example:
-        >>> [dealt(8, (3, 1), machine) for machine in (0, 1)]
+        >>> [assigned_indices(8, (3, 1), machine) for machine in (0, 1)]
         [[0, 1, 2, 3, 4, 5], [6, 7]]
-        >>> [dealt(3, (1, 1), 0, step) for step in range(3)]
+        >>> [assigned_indices(3, (1, 1), 0, step) for step in range(3)]
         [[0], [0, 1], [0]]
     """
     machines_left = len(shares) - shares.count(0)
@@ -74,14 +73,14 @@ class Cut(NamedTuple):
         items: the number of micro-batches in a full step, or of samples in a full batch.
         least: the minimum number of items that a machine may take.
         multiple: items are assigned in bundles of this size.
-        why: the reason why the unit is "batch", or why only one machine can take a step.
+        reason: why the unit is "batch", or why only one machine can take a step.
     """
 
     unit: Unit
     items: int = 0
     least: int = 1
     multiple: int = 1
-    why: str = ""
+    reason: str = ""
 
     @property
     def word(self) -> str:
@@ -132,13 +131,13 @@ class Cut(NamedTuple):
 def _interleaved(
     items: int, shares: tuple[int, ...], machine: int, min_items: int
 ) -> tuple[int, ...]:
-    """Returns as many indices as `dealt` gives a machine, at even distances."""
+    """Returns as many indices as `assigned_indices` gives a machine, at even distances."""
     active_machines = [m for m, share in enumerate(shares) if share]
     if machine not in active_machines or items < min_items * len(active_machines):
-        return tuple(dealt(items, shares, machine, least=min_items))
+        return tuple(assigned_indices(items, shares, machine, least=min_items))
     turns = []
     for active_machine in active_machines:
-        count = len(dealt(items, shares, active_machine, least=min_items))
+        count = len(assigned_indices(items, shares, active_machine, least=min_items))
         for turn in range(count):
             # Machines with equal counts alternate in going first, so none always gets the longest.
             precedence = -active_machine if turn % 2 else active_machine

@@ -1,7 +1,8 @@
 """Applies the plans on one machine: its part of each step, and the weight of its steps.
 
-To *deal* is to assign items, such as samples, to a machine. A `Cut` describes the items of a step,
-and a `Slot` is the position of a step or a batch in the data.
+Like a `DistributedSampler`, a `StepSampler` selects the items, such as samples, that one machine
+takes. A `Cut` describes the items of a step, and a `Slot` is the position of a step or a batch in
+the data.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.log import log_plan
 from thinwire.coordination.plans.plan import Plan, Slot
 
@@ -18,7 +19,7 @@ MAX_READ_AHEAD = 32
 """The maximum number of steps for which a loader is expected to have split batches in advance."""
 
 
-class Dealer:
+class StepSampler:
     """Assigns items to this machine, and tracks how far the machine has read its data.
 
     Args:
@@ -54,7 +55,7 @@ class Dealer:
         started_plans = [plan for plan in self.plans if (plan.epoch, plan.at) <= (epoch, at)]
         return started_plans[-1] if started_plans else self.plans[0]
 
-    def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
+    def assign(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
         """Returns a function from a slot's size to this machine's indices, and the slot's plan.
 
         The function can be pickled, since only a loader worker knows the size of a stream's batch.
@@ -67,7 +68,7 @@ class Dealer:
         shares = list(plan.shares)
         if self.machine not in plan.members and not self.skims:
             # A newcomer's optimizer warms up on a part about as large as its future share.
-            shares[self.machine] = math.ceil(sum(shares) / len(plan.takers))
+            shares[self.machine] = math.ceil(sum(shares) / len(plan.active_machines))
         return partial(cut.taken, shares, self.machine), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:

@@ -36,7 +36,7 @@ class _Account:
     added: int = 0
 
 
-class Room:
+class CatchUpWait:
     """Decides whether this machine's next round must wait for a machine that catches up."""
 
     def __init__(self) -> None:

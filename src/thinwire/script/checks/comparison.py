@@ -40,7 +40,7 @@ class Saved(NamedTuple):
             a moving average.
         written_at: the step of the last round before the model was saved.
         checksum: the checksum of the weights; 0 if they are sharded.
-        sketch: the result of `sketch_of` for the weights; empty if there is no sketch.
+        sketch: the result of `count_sketch` for the weights; empty if there is no sketch.
         joined_at: the run's step at which the script began to train, if it joined late.
     """
 
@@ -55,13 +55,13 @@ Saves = Mapping[str, Saved]
 """The latest model under each label."""
 
 
-def labels_of(file: str) -> list[str]:
+def comparison_labels(file: str) -> list[str]:
     """Returns the labels under which a file is compared: with its folder, and without.
 
     Numbers are left out, since a name may hold a machine's number, its loss or the time.
 
     Example:
-        >>> labels_of("/out/run-1/best_0.93.pt"), labels_of("")
+        >>> comparison_labels("/out/run-1/best_0.93.pt"), comparison_labels("")
         (['run-*/best_*.pt', 'best_*.pt'], [])
     """
     parts = PurePath(re.sub(r"\d+(\.\d+)?", "*", file)).parts
