@@ -157,7 +157,7 @@ def test_a_long_connection_gets_fresh_keys(monkeypatch) -> None:
         receiver = opening.result()
         ciphers = []
         for _ in range(9):
-            ciphers.append(sender._sending)
+            ciphers.append(sender._send_cipher)
             sender.send(data := os.urandom(1000))
             assert receiver.receive(memoryview(bytearray(1000))) == data
     assert len({bytes(each.encrypt(bytes(12), b"", None)) for each in ciphers}) == 3
