@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
-from thinwire.script.join_mode.split.addends import watch_sums
+from thinwire.script.join_mode.split.addends import is_watching_sums, watch_sums
 from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.other_parts import OtherParts
@@ -121,6 +121,39 @@ def test_batch_norm_between_two_losses_does_not_couple_the_loss() -> None:
     hidden = model[0](x)
     loss = F.cross_entropy(model[2](nn.BatchNorm1d(24)(hidden)), y) + hidden.square().mean()
     assert not couples_samples(loss, BatchShape(16))
+
+
+PER_SAMPLE = "sum(F.cross_entropy(out[n, None], y[n, None]) for n in range(len(y)))"
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("text", [LOSSES["mean"], LOSSES["selected"], LOSSES["an optional term"]])
+def test_a_loss_of_cached_batches_is_found_to_ignore_its_parts(text, is_cached) -> None:
+    assert ignores_parts(text, 8 if is_cached else 4) == is_cached
+
+
+def test_a_loss_with_a_term_per_sample_uses_its_parts() -> None:
+    assert not ignores_parts(PER_SAMPLE, 4)
+
+
+def ignores_parts(text, used_rows):
+    """Weighs a whole batch of 8, and then parts of 4 whose losses have `used_rows` rows."""
+    divisors = LossDivisors()
+    for seed in range(32):
+        model, batch = made(seed, used_rows if seed else 8)
+        divisors.weigh(LossGraph(loss_of(text, model, *batch)), 4 if seed else 8, 8, is_first=True)
+    return divisors.ignores_parts
+
+
+def test_sums_are_watched_before_a_part_first_lacks_a_term() -> None:
+    other_parts = OtherParts()
+    other_parts.follow(("a group",), lambda topic, numbers: [])
+    divisors = LossDivisors(other_parts)
+    model, (x, y, mask) = made(0, 8)
+    for labels, is_watching in ((y.new_ones(8), False), (y.new_zeros(8), True)):
+        loss = loss_of(LOSSES["an optional term"], model, x, labels, mask)
+        divisors.weigh(LossGraph(loss), 8, 8, is_first=True)
+        assert is_watching_sums() == is_watching
 
 
 def test_means_with_different_divisors_are_called_inexact() -> None:

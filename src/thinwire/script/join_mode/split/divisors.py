@@ -23,12 +23,21 @@ import torch
 from torch import Tensor
 
 from thinwire.script.join_mode.split.addends import is_watching_sums, term_contributions, watch_sums
-from thinwire.script.join_mode.split.graph import grad_operands
 from thinwire.script.join_mode.split.identities import TermNames
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.scalars import ScalarPart
-from thinwire.script.join_mode.split.shares import DivisorShares, LossPart, are_close
-from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalized_weights
+from thinwire.script.join_mode.split.shares import (
+    DivisorShares,
+    LossPart,
+    are_close,
+    has_term_per_sample,
+)
+from thinwire.script.join_mode.split.terms import (
+    LossGraph,
+    Term,
+    has_normalized_weights,
+    shape_before_mask,
+)
 
 CHECKED_PASSES = 32
 """The number of passes whose divisors are checked. Each check synchronizes with the GPU."""
@@ -120,6 +129,7 @@ class LossDivisors:
         self._is_mean: dict[tuple[int, str], bool] = {}
         self._has_one_divisor: bool | None = None
         self._passes = 0
+        self._term_counts: set[int] = set()
         self._first_divisors: list[float] = []
         self._first_shapes: list[tuple[int, ...]] = []
         self._first_samples = 0
@@ -146,7 +156,7 @@ class LossDivisors:
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
             self._check([float(divisor) for divisor in divisors], samples, is_first)
-            self._check_shapes([grad_operands(term.node)[0].shape for term in terms], samples)
+            self._check_shapes([shape_before_mask(term) for term in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
         self.has_sum = max(scales) > 1
@@ -158,7 +168,12 @@ class LossDivisors:
         for term, scale in zip(terms, scales, strict=True):
             if samples < whole:
                 _correct(term, scale)
-        if len(graph.terms) > 1 and self._other_parts.group and set(scales) != {1}:
+        # The values of the terms must be recorded before the first loss that needs them is added.
+        if is_first and not has_term_per_sample(len(terms), samples):
+            self._term_counts.add(len(graph.terms))
+        has_optional_term = len(self._term_counts) > 1 or self.shares.has_other_terms
+        has_scaled_term = len(graph.terms) > 1 and set(scales) != {1}
+        if self._other_parts.group and (has_optional_term or has_scaled_term):
             watch_sums()
         nodes = [term.node for term in terms]
         return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
@@ -241,6 +256,8 @@ class LossDivisors:
 
     def _check_shapes(self, shapes: list[tuple[int, ...]], samples: int) -> None:
         self._first_shapes = self._first_shapes or shapes
+        if len(shapes) != len(self._first_shapes):
+            return  # The loss has an optional term or one term per sample, which proves nothing.
         if samples < self._first_samples and self._equal_passes >= 0:
             self._equal_passes = self._equal_passes + 1 if shapes == self._first_shapes else -1
             self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES

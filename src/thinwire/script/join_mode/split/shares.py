@@ -56,6 +56,7 @@ class DivisorShares:
     All machines see the same numbers, so they start and stop exchanging divisors in the same step.
 
     Attributes:
+        has_other_terms: whether the parts of a step have had different terms.
         is_ambiguous: whether it was ever unclear which of this part's terms another part lacked.
     """
 
@@ -66,7 +67,7 @@ class DivisorShares:
         self._needs_shares = False
         self.is_ambiguous = False
         self._has_several_terms = False
-        self._has_other_terms = False
+        self.has_other_terms = False
         self._unshared_terms = 0
         self._accumulates = False
         self._must_query = False
@@ -82,7 +83,7 @@ class DivisorShares:
             self._group = self._other_parts.group
             self._regular_passes = 0
             self._needs_shares = False
-            self._has_other_terms = False
+            self.has_other_terms = False
         self._must_query = bool(self._group) and (
             self._needs_shares or self._regular_passes < REGULAR_PASSES
         )
@@ -92,7 +93,7 @@ class DivisorShares:
         """Exchanges divisors in every pass from now on, since the parts had different terms."""
         self._needs_shares = True
         self._has_several_terms = True
-        self._has_other_terms = True
+        self.has_other_terms = True
 
     def take_terms(self) -> int:
         """Returns the number of terms since the last call whose divisors were not exchanged."""
@@ -124,15 +125,15 @@ class DivisorShares:
             rows = self._other_parts.rows("divisors", local_part.numbers(), fraction)
             parts = [*map(LossPart.of, rows)]
         if not parts:
-            if not _has_term_per_sample(len(divisors), samples):
+            if not has_term_per_sample(len(divisors), samples):
                 self._unshared_terms += len(divisors)
             return None
         all_samples = sum(part.samples for part in parts)
         if len({len(part.terms) for part in parts}) > 1:
-            if all(_has_term_per_sample(len(part.terms), part.samples) for part in parts):
+            if all(has_term_per_sample(len(part.terms), part.samples) for part in parts):
                 return None
             self.expect_other_terms()
-        if self._has_other_terms:
+        if self.has_other_terms:
             by_divisor = False  # The first divisor may belong to another term in each part.
             self.is_ambiguous |= are_ambiguous(parts)
             totals = [total_divisor(name, parts) for name in local_part.by_name()]
@@ -145,7 +146,7 @@ class DivisorShares:
             unit = totals[0] if by_divisor else all_samples
             self._weight = share * (unit or all_samples), share
         weight, share = self._weight
-        if self._has_other_terms and are_ambiguous(parts):
+        if self.has_other_terms and are_ambiguous(parts):
             return weight, [1.0] * len(divisors)
         pairs = zip(local_part.divisors, totals, strict=True)
         return weight, [divisor / total / share if total else 0.0 for divisor, total in pairs]
@@ -164,7 +165,7 @@ class DivisorShares:
         return totals[1:]
 
 
-def _has_term_per_sample(terms: int, samples: float) -> bool:
+def has_term_per_sample(terms: int, samples: float) -> bool:
     """Returns whether the loss seems to come from a loop over the samples.
 
     Such a loss has different terms in each part, but a single weight suffices.

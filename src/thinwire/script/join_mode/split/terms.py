@@ -78,7 +78,7 @@ class LossGraph:
     """
 
     def __init__(self, loss: Tensor, known: KnownTerms | None = None) -> None:
-        self._cache = {} if known is None else known
+        self._known_terms = {} if known is None else known
         self.scalars: list[Any] = []
         self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
 
@@ -104,9 +104,9 @@ class LossGraph:
     def of_samples(self) -> list[Term]:
         """The terms that depend on samples, which excludes penalties on the weights."""
         key = self.kind, tuple(grad_operands(term.node)[0].shape for term in self.terms)
-        flags = self._cache.get(key) or [depends_on_samples(term.node) for term in self.terms]
-        if len(self._cache) < MAX_KNOWN:
-            self._cache[key] = flags
+        flags = self._known_terms.get(key) or [depends_on_samples(term.node) for term in self.terms]
+        if len(self._known_terms) < MAX_KNOWN:
+            self._known_terms[key] = flags
         return list(compress(self.terms, flags))
 
     @property
@@ -208,6 +208,28 @@ def _was_number(value: Tensor) -> bool:
     """Returns whether a tensor wraps a Python number, which never determines a result's dtype."""
     narrow = torch.float16 if value.is_floating_point() else torch.int8
     return value.dtype != narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
+
+
+def shape_before_mask(term: Term) -> tuple[int, ...]:
+    """Returns the shape of the tensor that a term reduces, or that a mask has selected it from.
+
+    The number of selected elements varies, so it does not show whether the batch has shrunk.
+    """
+    reduced = output = grad_operands(term.node)[0]
+    while len(operands := grad_operands(output.node)) == 1:
+        if _selects_by_mask(output.node):
+            return operands[0].shape
+        if operands[0].shape[:1] != output.shape[:1]:
+            break
+        output = operands[0]
+    return reduced.shape
+
+
+def _selects_by_mask(node: Any) -> bool:
+    name = _op_name(node)
+    indices = saved_in(node, "indices") if name == "Index" else ()
+    has_mask = any(index is not None and index.dtype == torch.bool for index in indices or ())
+    return has_mask or name == "MaskedSelect"
 
 
 def has_normalized_weights(term: Term) -> bool:
