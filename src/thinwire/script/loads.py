@@ -1,6 +1,8 @@
 """Holds the rounds' state that a script has loaded into a plain optimizer, which would drop it.
 
 This module imports only the standard library, since `thinwire run` uses it in every process.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
 """
 
 from __future__ import annotations

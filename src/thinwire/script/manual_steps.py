@@ -2,6 +2,9 @@
 
 Such steps, which fastai takes too, call no optimizer hook. So a step is assumed to begin after a
 backward pass, and to have ended if the weights have changed when the script next uses the model.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+An optimizer *with rounds* takes part in these exchanges, and a `ScriptRounds` runs them for it.
 """
 
 from __future__ import annotations
@@ -23,13 +26,16 @@ from thinwire.script.rounds import ScriptRounds
 MANUAL_STEPS_WARNING = (
     "the script updates its weights without torch.optim, so thinwire finds its steps by watching "
     "the weights, and knows neither the learning rate nor the weight decay. A torch.optim "
-    "optimizer learns faster with rounds: in fastai give opt_func=partial(OptimWrapper, "
-    "opt=torch.optim.AdamW), and in Keras use the PyTorch training loop of its guide"
+    "optimizer learns faster when machines sync only every few steps: in fastai give "
+    "opt_func=partial(OptimWrapper, opt=torch.optim.AdamW), and in Keras use the PyTorch training "
+    "loop of its guide"
 )
 STEPS_COPIES_ERROR = (
     "the model's other weights change, but no torch.optim optimizer steps them, and rounds cannot "
     "follow that here. If the optimizer holds copies, give it the model's own parameters"
 )
+"""The end of an error that begins with one parameter's name, as in "'fc.weight' and the model's
+other weights change". It is for optimizers that step copies, which the script then copies back."""
 MAX_PASSES_WITHOUT_STEP = 1024
 """The most backward passes that a script is expected to run before it steps. Some scripts
 accumulate gradients over hundreds."""
@@ -100,8 +106,10 @@ class ManualSteps(torch.optim.Optimizer):
 
     def __init__(self, params: Sequence[Tensor]) -> None:
         super().__init__(params, {})
-        # `undoes=None` makes the worker check that the steps do not overwrite the rounds' results.
-        self.stands_for = Behaviour("the script updates the weights itself", undoes=None)
+        # The worker probes an optimizer to learn its `Behaviour`, unless `stands_for` declares it.
+        # `doubt` says why the updates must not be scaled up. `undoes=None` means that a step may
+        # overwrite the result of a round, so the worker checks for that.
+        self.stands_for = Behaviour(doubt="the script updates the weights itself", undoes=None)
         self.rounds: ScriptRounds | None = None
         self._writes = Writes()
         self._end_plain_step: Callable[[Any], None] | None = None
@@ -126,6 +134,7 @@ class ManualSteps(torch.optim.Optimizer):
                 log_warning("unusual-optimizer", MANUAL_STEPS_WARNING)
             self.rounds = rounds
             hook = _StateDictPreHook(self)
+            # These callbacks run before thinwire decides whether the script is evaluating a model.
             rounds.evaluation.before_look.append(self.end_step_if_changed)
             rounds.on_detach.callback(
                 rounds.evaluation.before_look.remove, self.end_step_if_changed
@@ -155,5 +164,6 @@ class _StateDictPreHook(HookOfOneModel[ManualSteps]):
     """Ends a pending manual step before `state_dict()` reads the weights."""
 
     def __call__(self, *_: Any) -> None:
+        # `_agreed` is the base class's weak reference to the `ManualSteps`.
         if (steps := self._agreed()) is not None:
             steps.end_step_if_changed()

@@ -1,4 +1,7 @@
-"""Runs the rounds of one optimizer in a script that was written without thinwire."""
+"""Runs the rounds of one optimizer in a script that was written without thinwire.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tracks a module that the script has wrapped in DDP, and the rounds that synchronize it."""
+"""Tracks a module that the script has wrapped in DDP, and the rounds that synchronize it.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 

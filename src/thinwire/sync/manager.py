@@ -335,6 +335,7 @@ class Manager:
         contribution: Contribution,
         measurements: Measurements,
     ) -> StoreCoroutine[Exchanged | None]:
+        """Runs one gradient exchange with the group; returns None if this machine is alone."""
         member = self.member
         group = member.group
         if group is None:

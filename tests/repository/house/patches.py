@@ -156,7 +156,7 @@ PATCHES = {
         Patch(
             "the class of one tensor in Accelerate's first micro-batches, until it is read",
             "see whether the loop trains on them",
-            "script.libraries.windows.first_window:hands_out "
+            "script.libraries.windows.first_window:watch_batch "
             "script.libraries.windows.first_window:__torch_function__",
         ),
         Patch(

@@ -15,7 +15,8 @@ from thinwire.errors import ConfigError
 
 def cannot_run(command: list[str], reason: str | None) -> ConfigError:
     """Returns the error for a command that cannot be started."""
-    name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
+    # If the command begins with NAME=VALUE, do not show the value, which may be a secret.
+    name, equals, _ = command[0].partition("=")
     hint = ""
     if equals:
         hint = "; set variables before `thinwire run`"
@@ -64,10 +65,10 @@ class Child:
         Raises:
             ConfigError: the command cannot be started.
         """
-        result = self._tree.run(command, environment, self._on_signal)
-        if isinstance(result, str):
-            raise cannot_run(command, result)
-        return result
+        code_or_reason = self._tree.run(command, environment, self._on_signal)
+        if isinstance(code_or_reason, str):  # It says why the command could not be started.
+            raise cannot_run(command, code_or_reason)
+        return code_or_reason
 
     def _on_signal(self, number: int) -> None:
         if number in STOP_SIGNALS:
@@ -75,4 +76,9 @@ class Child:
         self._mark(number)
 
     def _mark(self, number: int) -> None:
+        """Tells the command's processes about a signal, through a flag in the shared folder.
+
+        The flag is STOPPING for a stop signal. It is NOTIFIED for any other, such as SIGUSR1, which
+        a script may take to mean "save and exit".
+        """
         self._channel.mark(STOPPING if number in STOP_SIGNALS else NOTIFIED, str(int(number)))

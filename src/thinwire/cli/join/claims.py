@@ -1,6 +1,9 @@
-"""Records on disk which machine numbers runs have assigned to this machine.
+"""Saves on disk the machine number that this machine has in each run.
 
 Each record is a *claim*, with which a restarted launcher gets its number back; see numbering.py.
+A run is identified by its random `seed`. A claim is a file that is named after the machine number.
+Its first line holds `Claim.start`, which counts the starts under that number, and the hostname.
+The other lines hold the host's MAC addresses.
 """
 
 from __future__ import annotations
@@ -23,13 +26,13 @@ def _folder(seed: int) -> Path:
 
 
 def read_claims(seed: int) -> list[Claim]:
-    """Returns the claims that launchers in the working directory have made in the given run."""
+    """Returns the claims that launchers in the working directory have made in the run `seed`."""
     claims = []
     for file in sorted(_folder(seed).glob("*")):
         with suppress(OSError, ValueError):
             line, *hardware = file.read_text().split("\n")
-            start, host = line.split(" ", 1)
-            claims.append(Claim(int(file.name), int(start), _is_this_host(host, hardware)))
+            start_count, host = line.split(" ", 1)
+            claims.append(Claim(int(file.name), int(start_count), _is_this_host(host, hardware)))
     return claims
 
 

@@ -234,6 +234,7 @@ class Failover:
         return PROBE_INTERVAL if is_found and is_settled else SEARCH_INTERVAL
 
     def _decide(self, now: float) -> None:
+        """Decides from probes whether to keep the store's server, move to another, or serve it."""
         registry = self._run_registry
         is_suspect = registry.store.seconds_unheard() > SUSPECT_AFTER or registry.has_other_run
         if self._deputy is None and not is_suspect:

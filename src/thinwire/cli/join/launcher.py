@@ -397,6 +397,11 @@ class Launcher:
         admission: Admission,
         choice: ExperimentChoice,
     ) -> int | None:
+        """Runs the command once, and records how it has ended in the machine's heartbeat.
+
+        Returns:
+            The exit code; None if the command must start again, as when its run is replaced.
+        """
         supervisor.start()
         try:
             code = command.run(admission)

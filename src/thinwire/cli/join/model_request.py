@@ -1,4 +1,9 @@
-"""Asks the machines of a run to store its model, for `thinwire export`."""
+"""Asks the machines of a run to store its model, for `thinwire export`.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+A *phase* is a part of a run with its own folder in the store. A new one starts when more tensors
+train, or when the script replaces the weights.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,10 @@ from thinwire.local_steps.store_rounds.reader import STORE_TIMEOUT
 
 LINE_INTERVAL = 30.0
 """Seconds between two log lines that show the upload's progress."""
+FIRST_FOLDER = ""
+"""The folder of the first optimizer in a run's first training, which is the store's top level."""
+ANY_ROUND = 0
+"""A request names the oldest round whose model it accepts, so this one accepts any model."""
 
 
 def request_own_models(registry: Registry) -> None:
@@ -31,9 +40,16 @@ def request_own_models(registry: Registry) -> None:
     """
 
     def states() -> set[str]:
+        """Returns the names of the complete states in the store.
+
+        A name with "-" is one of a state's tensor files. The index has none, and is written last.
+        """
         return {n for n in registry.call(lambda: registry.store.names(STATES)) if "-" not in n}
 
     def lacks_rounds(heartbeat: Heartbeat) -> bool:
+        """Returns whether a machine trains a model that no rounds carry to the store."""
+        # `trains`, `alone` and `holds` list folders: those of the optimizers that train, of those
+        # whose newest model is only on that machine, and of the phases whose rounds it follows.
         has_own_model = bool(heartbeat.alone or heartbeat.unpublished_step)
         return bool(heartbeat.trains) and (has_own_model or not heartbeat.holds)
 
@@ -68,8 +84,8 @@ def request_own_models(registry: Registry) -> None:
             "machine %d has not stored its model of step %d, so this command writes an earlier one",
             furthest, heartbeats[furthest].unpublished_step,
         )  # fmt: skip
-    if "" not in heartbeats[furthest].alone:
-        return
+    if FIRST_FOLDER not in heartbeats[furthest].alone:
+        return  # That machine has not trained alone.
     # A script may take a few steps between `thinwire stop` and its end.
     stored_step = max((int(name.partition(".")[0]) for name in states()), default=-1)
     if stored_step < heartbeats[furthest].step and not (stored_step >= 0 and registry.stop):
@@ -84,12 +100,18 @@ def request_model(registry: Registry, store: Store) -> None:
 
     `store` is the store of the run's latest phase.
     """
-    _request(registry, store, "model", 0, lambda: bool(store.names("state")))
+    _request(registry, store, "model", ANY_ROUND, lambda: bool(store.names("state")))
 
 
 def request_base(registry: Registry, store: Store) -> None:
     """Like `request_model`, for the frozen tensors."""
-    _request(registry, store, "frozen tensors", None, lambda: "list" in store.names("frozen"))
+    _request(
+        registry,
+        store,
+        "frozen tensors",
+        round=None,
+        is_stored=lambda: "list" in store.names("frozen"),
+    )
 
 
 def _request(
@@ -99,13 +121,25 @@ def _request(
     round: int | None,
     is_stored: Callable[[], bool],
 ) -> None:
+    """Asks for an upload, and waits until it is stored or refused, or no machine is training.
+
+    Args:
+        registry: the run's registry, which has the heartbeats.
+        store: the store that must receive the upload.
+        description: what the log calls the upload.
+        round: the oldest round whose model will do; None asks for the frozen tensors instead.
+        is_stored: returns whether the upload is complete.
+    """
     system = registry.system
     if not _training(registry):
         return
     show_log()
     LOG.info("%s has no %s yet; asking a machine for an upload", store, description)
     driver = Driver(store, STORE_TIMEOUT)
-    name = driver.drive(requests.ask(registry.N, round, [], system.random_bytes(4).hex()))
+    # The machines have the numbers below N, so this command asks under N. It lists no items, since
+    # it has no part of the model yet.
+    token = system.random_bytes(4).hex()
+    name = driver.drive(requests.ask(machine=registry.N, round=round, items=[], token=token))
     next_line = -math.inf
     try:
         while not registry.call(is_stored) and (training := _training(registry)):

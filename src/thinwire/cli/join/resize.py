@@ -74,7 +74,7 @@ def _size_dependent_objects(store: Store) -> Iterator[str]:
     trainings = [f"{name}/" for name in store.names("") if name.startswith("training-")]
     for folder in (
         training + subfolder
-        for training in ("", *trainings)
+        for training in ("", *trainings)  # The first training is at the top level.
         for subfolder in SIZE_DEPENDENT_FOLDERS
     ):
         yield from (f"{folder}/{name}" for name in store.names(folder))

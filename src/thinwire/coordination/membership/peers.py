@@ -1,4 +1,9 @@
-"""Decides from heartbeats which machines to wait for. It uses no clock and no store."""
+"""Decides from heartbeats which machines to wait for. It uses no clock and no store.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+A *phase* is a part of one optimizer's training with its own `folder` in the run's store, such as
+"/optimizer-1/phase-2". The very first phase has the folder "". See coordination/state/phases.py.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,14 @@ Peers = Mapping[int, Peer]
 def excused_machines(peers: Peers, is_early: bool) -> set[int]:
     """Returns the machines whose heartbeats say why they miss a round.
 
-    If a round ends early, the machine that ended it saw a reason that this machine has not read
-    yet. So with `is_early`, machines that still appear to be training are excused, too.
+    Such a machine is starting, stopping or has ended, or its script has long been paused. In that
+    last case, `idle_at` is the step of the pause rather than 0.
+
+    Args:
+        peers: the heartbeats of the other machines.
+        is_early: whether the round ended well before its timeout. Then another machine has stopped
+            waiting because of a newer heartbeat than those in `peers`. So machines that still
+            appear to be training are excused, too.
     """
     unexplained = ("silent",) if is_early else ("silent", "training")
     return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
@@ -31,12 +42,16 @@ def longest_scripts(peers: Peers) -> set[int]:
 
 
 def just_ended(peers: Peers) -> set[int]:
-    """Returns the machines that a new run begins without. An older failure may be fixed by now."""
+    """Returns the machines that have recently stopped running, so a new run does not await them.
+
+    A machine that had ended well before this one started (`is_old`) is not among them, since the
+    user may be about to start it again.
+    """
     return {m for m, peer in peers.items() if peer.state not in RUNNING and not peer.is_old}
 
 
 def holding(peers: Peers, folder: str) -> list[int]:
-    """Returns the machines that train, and have the newest model of the phase in this folder."""
+    """Returns the training machines that have the newest model of the phase stored in `folder`."""
     training = (m for m, p in peers.items() if p.state == "training" and folder in p.holds)
     return sorted(set(training) - catching_up(peers) - training_alone(peers, folder))
 
@@ -58,7 +73,16 @@ def training_alone(peers: Peers, folder: str) -> set[int]:
 
 
 def must_join(view: ClusterView, folder: str, was_cut_off: bool) -> bool:
-    """Returns whether a machine that trains alone must now upload its model to the store."""
+    """Returns whether a machine that trains alone must now join the run's rounds.
+
+    Joining makes its model available through the store. That is needed for `thinwire stop`, for
+    `thinwire export`, and for another machine that could share the steps.
+
+    Args:
+        view: the launcher's latest view of the run.
+        folder: the folder of the optimizer's phase.
+        was_cut_off: whether the machine trains alone only because the store had failed.
+    """
     is_asked = view.stop or view.wants_model or bool(partners(view.peers, folder))
     return view.is_connected and (is_asked or was_cut_off)
 

@@ -1,4 +1,7 @@
-"""Distinguishes machines that are transferring data from absent ones, and logs a round's waits."""
+"""Distinguishes machines that are transferring data from absent ones, and logs a round's waits.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Logs changes of the machines' shares, and of the machines that rounds wait for."""
+"""Logs changes of the machines' shares, and of the machines that rounds wait for.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 

@@ -203,6 +203,7 @@ class SaveCheck:
         return weights if 2 * sum(t.numel() for t in weights) > min(self._sizes) else []
 
     def _file_is_written(self, file: Any, samples: list[Tensor]) -> None:
+        """Runs when the script saves weights, and records their checksums for comparison."""
         checksums = sample_checksums(samples)
         path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
         labels = comparison.comparison_labels(str(path))

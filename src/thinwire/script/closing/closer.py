@@ -280,6 +280,7 @@ class Closer:
             self.close_if_over()
 
     def _parameter_is_used(self, is_pickled: bool) -> None:
+        """Runs when the script accesses or pickles a parameter, which may need the global model."""
         if not is_pickled and (not self._loops or self._loops[0].is_running()):
             return
         methods = methods_called_by_script()

@@ -1,4 +1,11 @@
-"""Finds the last step of a script's loops, and reads their variables as rarely as possible."""
+"""Finds the last step of a script's loops, and the last step of each epoch.
+
+A script usually evaluates or saves its model after such a step. So the machines must combine their
+updates right then, in a *closing round*; see closer.py.
+
+To *look* is to read the loops' counters and bounds from the local variables on the script's call
+stack. That takes time, so it is done as rarely as possible.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +16,8 @@ from typing import NamedTuple
 from thinwire.script.loops import MAX_ESTIMATE_INTERVAL, Loop, loop_progress
 
 MIN_STEPS_OF_EPOCH = 8
-"""The fewest steps with which a loop without a loader counts as an epoch. The inner loop that
-trains a critic has fewer."""
+"""The fewest steps with which a loop without a loader counts as an epoch. This excludes short
+inner loops, such as a GAN's few discriminator steps for each generator step."""
 
 
 class Ends(NamedTuple):
@@ -44,6 +51,7 @@ class LoopPlan:
     @property
     def may_end_with_epoch(self) -> bool:
         """Whether an epoch that ends now may be the last one."""
+        # Looks get more frequent toward a known end, so that end is near only if a look is, too.
         return not self._knows_end or self._next_look - self._steps <= 2
 
     def look(self, loops: Container[Loop], step: int, batches: tuple[int, int] | None) -> Ends:
@@ -55,6 +63,9 @@ class LoopPlan:
             batches: the remaining and the total batches of the epoch, if a loader feeds it.
         """
         progress = loop_progress(inspect.currentframe(), loops, step, batches)
+        # innermost: the remaining and the total iterations of the innermost loop, if known.
+        # left: how often that loop's body will still run in the whole training, if known.
+        # limits: the steps at which a condition, such as `step >= max_steps`, ends a loop.
         remaining, total = progress.innermost or batches or (0, 0)
         last_step, last_remaining = self._last_look
         self._last_look = (self._steps, remaining)
@@ -64,8 +75,10 @@ class LoopPlan:
         is_epoch = progress.innermost is not None and total // per_step >= MIN_STEPS_OF_EPOCH
         self.steps_of_epoch = total // per_step if is_epoch else 0
 
-        # Look again halfway to the end, since a script may skip steps.
+        # The nearest of these distances, in steps, gives the next look.
+        # Back off exponentially: wait for at most as many steps as have been taken so far.
         distances = [self._steps, MAX_ESTIMATE_INTERVAL]
+        # Look again halfway to the end, since a script may skip steps.
         distances += [(limit - step) // 2 for limit in progress.limits]
         if progress.left is not None:
             distances.append(progress.left // per_step // 2)

@@ -1,4 +1,7 @@
-"""Attaches rounds to the optimizers of a wrapped module, in the wrapper's process group."""
+"""Attaches rounds to the optimizers of a wrapped module, in the wrapper's process group.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The options that a launcher passes to the training process of its machine."""
+"""The options that a launcher passes to the training process of its machine.
+
+The *launcher* is the process of `thinwire run`, and the *listener* is the machine that serves the
+run's store. A machine's *peer port* is the port at which the other machines call it. While the
+listener does not answer, one machine is its *deputy*: it serves the store at its peer port, from a
+folder on its own disk.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +38,11 @@ class MachineOptions:
         seed: the run's random seed.
         speed, max_bandwidth, log: the options of `thinwire run` with these names.
         settings: the values given with `--set`.
-        keeps_machines: whether the command has `--sync`, so that no machine is dropped for speed.
+        keeps_machines: whether every machine stays in the run, even one that slows it down. This is
+            so if the command has `--sync`.
         min_bits: the value of `--min-bits`; 0 without one.
-        kept: the folder of this machine's peer port, if that holds states; see `kept_states`.
+        kept: the local folder in which this machine has kept training states while it was the
+            deputy, in an earlier start; None if there are no such states.
     """
 
     identity: MachineId
@@ -74,7 +82,11 @@ class MachineOptions:
         return StepLog(Path(self.log), parameters) if self.log else None
 
     def kept_states(self, folder: str = "") -> Driver | None:
-        """Returns `Setup.kept_states` for the training that has this folder in the run's store."""
+        """Opens the training states that this machine has kept as a deputy; None if there are none.
+
+        Args:
+            folder: the training's folder in the run's store; "" for the command's first training.
+        """
         if self.kept is None:
             return None
         return Driver(open_store(f"{self.kept}{folder}", key=self.key), timeout=0.0)
@@ -85,7 +97,7 @@ class MachineOptions:
         def ports() -> Ports:
             view = channel.view()
             local_ports = view.own_port, view.announced_port
-            if view.deputy:
+            if view.deputy:  # The deputy's HOST:PORT, or "" while the listener serves the store.
                 return Ports(Address.of(view.deputy), view.deputy == view.own_port, *local_ports)
             return Ports(self.listener, self.identity.listens, *local_ports)
 
@@ -100,6 +112,8 @@ def check_command(options: Mapping[str, Any]) -> None:
             "a program that calls connect() needs `thinwire run` on its own machine, with --listen "
             "PORT or with an invitation"
         )
+    # Only two settings apply to synchronous steps: `outer_on` says whether thinwire's own tensors
+    # are on the CPU or on the model's device, and `buffers` whether the model's buffers are shared.
     settings = sorted(options["settings"].keys() - {"outer_on", "buffers"})
     refused = {
         "--sync updates": join["sync"] == "updates",

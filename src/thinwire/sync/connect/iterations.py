@@ -265,6 +265,7 @@ class Iterations:
             self._session.left_loop_is_over()
 
     def _loop_is_left(self, iteration: Iteration) -> None:
+        """Runs when the program leaves a loop early, as by `break` or an exception."""
         iteration.is_left = True
         self._abandoned_pass = iteration
         self._is_in_loop = False

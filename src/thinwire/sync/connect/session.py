@@ -4,6 +4,10 @@ The *listener* is the machine that the others join, and that serves the run's st
 is a process beside the script that sends the machine's heartbeats. To *meet* is to run the
 rendezvous before a step. A *plan* gives each machine its share of a step, and a `Cut` says into
 which items (samples or micro-batches) the step can be divided.
+
+An *iteration* is one run of the loop's body. In `last_pass_begins` and `passes`, a *pass* is a
+backward pass. In `batch_is_passed` and `step_is_passed`, *passed* means that the loop has gone by
+a batch or a step without a gradient exchange.
 """
 
 from __future__ import annotations
@@ -66,12 +70,15 @@ ADVICE = Advice(
         "Give all machines the same data and seeds. A machine that joins later must find its batch "
         "by the step, by run.batches(), or by an argument of connect()"
     ),
+    # This follows the warning's sentence "A larger batch would reduce this overhead."
     for_slow_link=(
         "So would local steps: run a script without connect() under `thinwire run --sync updates`"
     ),
 )
 OPTIMIZER = 0
 """The weights of all optimizers are compared together, under this number."""
+FOLDER = ""
+"""The training's folder in the run's store: the top level, since a command has one training."""
 STEP_GRACE = 10.0
 """The seconds for which a machine that was told to stop still waits in its step's exchange."""
 PARTIAL_GRADIENT = (
@@ -211,7 +218,7 @@ class Session:
         self._farewells = {}
 
     def loop_continues(self, has_skipped: bool) -> None:
-        """Runs before the first pass after a state was loaded.
+        """Runs before the first iteration after a state was loaded.
 
         `has_skipped` is True if the loop continues in its middle.
         """
@@ -221,7 +228,7 @@ class Session:
             self.carried.batches_are_skipped()
 
     def step_may_begin(self) -> None:
-        """Runs between two passes of a loop, and before its first."""
+        """Runs between two iterations of a loop, and before its first."""
         if self._resume_points is not None and not self.accumulation.is_pending:
             self._resume_points.step_may_begin()
 
@@ -273,7 +280,7 @@ class Session:
         status.steps = 0 if steps_left is None else steps + steps_left
         is_alone = self.manager.group is None
         if is_alone != bool(status.alone):
-            self.tracker.trains("", is_alone)
+            self.tracker.trains(FOLDER, is_alone)
         self.tracker.step_ends()
         self._stepper.step_ends(OPTIMIZER, steps, steps_left, place=steps)
 
@@ -350,29 +357,30 @@ class Session:
                 self._stepper.close()
                 self.tracker.status.step = self._replica.position
                 self._stepper.training_ends()
-                self.tracker.has_trained("")
+                self.tracker.has_trained(FOLDER)
             self._replica.means.clear()
 
     def _arrive(self) -> None:
+        """Announces this machine before its first step, and waits for those that start with it."""
         channel = self._channel
         steps = self._replica.position
         trained = self._objects.trained()
         compile_kernels(trained, self._options.settings.get("outer_on"))
         # A launcher assumes that a store without any `MachineShape` has lost the run.
         elastic_identity = replace(self._options.identity, is_elastic=True)
-        shapes = exchange_shapes(
-            elastic_identity, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False
-        )
+        shape = MachineShape(ranks=1, batch=0, accumulates=1)  # 0 means an unknown batch size.
+        shapes = exchange_shapes(elastic_identity, shape, SpeedInfo(), channel, logs=False)
         self._driver.drive(unless_stopped(shapes))
         channel.mark(f"trains.{os.getpid()}")
         channel.mark(FIRST_STEP, str(steps))
         self._await_machines()
         running = [m for m, peer in channel.view().peers.items() if peer.state in RUNNING]
-        arrival = Arrival(self._options.identity, channel, "", partial(has_rounds, 0, len(trained)))
+        has_run = partial(has_rounds, optimizer=0, tensor_count=len(trained))
+        arrival = Arrival(self._options.identity, channel, FOLDER, has_run)
         self._driver.drive(unless_stopped(arrival.await_first_machine()))
         channel.start()
         self.tracker.begins(steps)
-        self.tracker.trains("", is_alone=False)
+        self.tracker.trains(FOLDER, is_alone=False)
         first_members = arrival.first_members(
             steps, sum(p.nbytes for p in trained), awaits_models=False
         )
@@ -401,6 +409,7 @@ class Session:
         return Workload([1] * len(self._plan.shares), cut=self._step_sampler.cut, is_elastic=True)
 
     def unread(self) -> Sequence[int]:
+        """Returns the first (epoch, step) at which new shares could apply: the next step."""
         return 0, self._replica.position + 1
 
     def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
@@ -432,14 +441,20 @@ class Session:
         )
 
     def assign_share(self, cut: Cut, data: Any) -> Share:
-        """Returns this machine's share of a step's data."""
+        """Returns this machine's share of a step's data.
+
+        The share has two flags. `adds_up` is True if the items' gradients are summed, not averaged.
+        `counts` is False if this machine has no items, and only repeats one to keep its loop going.
+        """
         if cut.unit != self._step_sampler.cut.unit or cut.items > self._step_sampler.cut.items:
             self._step_sampler.cut = cut  # An epoch's last batch may be short.
         if self._stepper.has_check(OPTIMIZER):
             self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
         indices = cut.taken(shares, self._machine, cut.items)
-        share = Share(cut.items, indices, cut.unit == "micro-batch", shares[self._machine] > 0)
+        share = Share(
+            cut.items, indices, adds_up=cut.unit == "micro-batch", counts=shares[self._machine] > 0
+        )
         if share.fraction == 1:
             share.copies = len(self._plan.active_machines)
         self.accumulation.batch_begins(share)
@@ -474,6 +489,8 @@ class Session:
         if not share.counts or self._plan.active_machines == [self._machine]:
             return None
         local_note = json.dumps([share.items, share.indices]).encode()
+        # `all_gather` matches calls by their order within a period, and periods must grow. Each
+        # step has two: an even one for the `map` calls before it, and an odd one for this call.
         period = 2 * self._replica.position + 1
         with self._stepper.untimed(), self._stepper.waiting():
             notes = {
@@ -524,6 +541,7 @@ class Session:
             if self.manager.group is not None:
                 reduced_optimizers = optimizers if optimizer is None else [optimizer]
                 gradient = self._gradient(mean_number, params, reduced_optimizers, metrics)
+                # `counts` is a bool, so a share that only repeats an item gets no weight.
                 gradient = gradient._replace(divisor=divisor * share.counts, is_sum=is_sum)
                 reduced, outcome = self._exchange(gradient, reduced_optimizers)
             if self._farewells and outcome is Outcome.TAKE:
@@ -555,6 +573,7 @@ class Session:
     def _gradient(
         self, mean_number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics
     ) -> Gradient:
+        """Describes the local gradient of `params`, and the metadata that travels with it."""
         replica = self._replica
         accumulation = self.accumulation
         scale = self._objects.loss_scale()
@@ -594,6 +613,7 @@ class Session:
         return None, Outcome.TAKE
 
     def _whole_metrics(self, frames: Frames, metrics: Metrics, share: Share) -> dict[str, float]:
+        """Returns the metrics of the whole step, combined from all machines' values."""
         means = frames.mean_of_losses()
         values = {
             name: means.get(_metric_key(name), local_value)
@@ -628,7 +648,7 @@ class Session:
             seconds_alone = (REAL.monotonic() - start_time) * items / max(1, len(local_indices))
             try:
                 with self._stepper.waiting():
-                    period = 2 * self._replica.position
+                    period = 2 * self._replica.position  # See `uncomputed_share`.
                     results |= swap_results(self.manager, Task(name, items), results, period)
             except OtherTask as other:
                 raise ConfigError(

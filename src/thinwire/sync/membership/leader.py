@@ -246,6 +246,10 @@ class Leader:
         yield from post_offer(name, offer._replace(leader=self._member.machine))
 
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
+        """Answers the machines that want to join, and adds those to the group that are due.
+
+        A machine whose state differs from the leader's is offered a stored state to load.
+        """
         member = self._member
         replica = self._replica
         costs = self._costs_with([*wants.values()])

@@ -205,6 +205,7 @@ class Repairs:
     def _send(
         self, group: StepGroup, tag: Tag, occasion: Occasion, weights: Weights, per_byte: float
     ) -> StoreCoroutine[None]:
+        """Tells the other members whether a repair is due, and if so sends them these weights."""
         watch = self._watches[occasion.optimizer]
         start_time = yield from now()
         size = bytes_in(weights)

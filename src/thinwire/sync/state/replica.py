@@ -1,4 +1,8 @@
-"""The interface through which synchronous steps access a machine's training state."""
+"""The interface through which synchronous steps access a machine's training state.
+
+A *replica* is one machine's copy of the weights and the optimizer state. The *leader* is the member
+with the lowest number among the machines that step together; it admits newcomers.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ class Replica(Protocol):
     """The callbacks that a `Manager` is given."""
 
     can_skip: bool
-    """Whether the script can skip steps."""
+    """Whether the script can fast-forward its loop to the run's step. If it cannot, it must iterate
+    through the steps that it has missed."""
 
     @property
     def steps(self) -> Steps:
@@ -26,13 +31,21 @@ class Replica(Protocol):
 
     @property
     def position(self) -> int:
-        """The number of steps that the current weights have been trained for."""
+        """The number of steps that the current weights have been trained for.
+
+        This is the sum of `steps` over all optimizers, or less while the weights come from a
+        received state that lags behind those counts.
+        """
 
     def digest(self) -> int:
-        """Returns a checksum of the weights, the optimizers' state, and the codecs' sizes."""
+        """Returns a checksum of the state that must be equal on all machines.
+
+        It covers the weights, the optimizers' state, and the recent gradient magnitudes ("sizes")
+        that the compression needs to decode a gradient.
+        """
 
     def signature(self) -> Mapping[str, str]:
-        """Returns the description that a leader compares before it admits this machine."""
+        """Describes what this machine trains. The leader checks that with `mismatch`."""
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
         """Returns why this machine cannot take synchronous steps with `machine`; otherwise ""."""
@@ -41,10 +54,16 @@ class Replica(Protocol):
         """Returns the entries of this machine's `TrainingState`."""
 
     def costs(self, machines: int) -> StepCosts:
-        """Estimates the costs of a step that `machines` machines share, ignoring the link."""
+        """Estimates the compute time and gradient size of one step that `machines` machines share.
+
+        The link's costs are left out.
+        """
 
     def estimates(self) -> TrainingEstimates:
-        """Returns the estimates that decide whether another machine would speed up the run."""
+        """Returns estimates about the training as a whole, such as the number of steps left.
+
+        Together with `costs`, they decide whether another machine would speed up the run.
+        """
 
     def is_finite(self) -> bool:
         """Returns whether all trained weights are finite."""

@@ -1,10 +1,13 @@
 """The protocol between a listener and a client: a stream of messages in each direction.
 
-    kind 1 | number 8 | length of the name 2 | name | at most `PIECE` bytes of data
+    kind (1 byte) | number (8 bytes) | name's length (2 bytes) | name | data (up to `PIECE` bytes)
 
 Each message is encrypted for its session, its direction and its position in the stream. So nobody
-without the key can forge, repeat, drop or reorder a message. An answer has its request's number.
-Longer data travels in messages of kind MORE, and the last piece has the real kind.
+without the key can forge, repeat, drop or reorder a message. Longer data is split into pieces,
+which travel in messages of kind MORE, except that the last piece has the real kind.
+
+A client numbers its requests 1, 2, 3, ..., and an answer has its request's number. The listener
+numbers the objects that it pushes unasked -1, -2, -3, ..., so the two sequences never collide.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from thinwire.base.encryption import SharedKey
 SERVICE, METHOD = "thinwire.Port1", "Session"
 """A new message format gets a new service name, so that incompatible releases can be detected."""
 PIECE = 1 << 16
+"""The maximum bytes of data in one message. This is unrelated to `is_piece`."""
 LIMIT = PIECE + (1 << 12)
 """The maximum size of a message, in bytes."""
 PING = 5.0
@@ -85,8 +89,9 @@ class Follow(NamedTuple):
         names: the top-level folders in which the listener reports each change.
         objects: the folders among `names` whose new objects the listener pushes, unless this
             client has created them.
-        ahead: the number of objects that the listener pushes after the client's last `create`, and
-            the number of unread objects that the client keeps. So a stalled client costs little.
+        ahead: how many objects the listener may push ahead of the client. Each `create` by the
+            client renews this allowance, so a stalled client costs little. The client also keeps
+            at most this many pushed objects that it has not read.
     """
 
     names: tuple[str, ...] = ()
@@ -96,6 +101,12 @@ class Follow(NamedTuple):
 
 class Muted(NamedTuple):
     """The followed objects that a listener should not push, since the client gets them elsewhere.
+
+    Attributes:
+        folder: the folder that holds the muted objects, at any depth.
+        stems: the stems of the muted objects. A stem is a name's last component, up to its first
+            dot. So "2" matches "rounds/7/2", the update of machine 2 in round 7, and also
+            "rounds/7/2.a1-0", the first part of such an update that is stored in parts.
 
     Example:
         >>> [Muted("rounds", ("2",)).has(name) for name in ("rounds/7/2.a1-0", "rounds/2/7")]
@@ -112,7 +123,11 @@ class Muted(NamedTuple):
 
 
 def is_piece(name: str) -> bool:
-    """Returns whether an object is a piece of a larger one; `Follow.ahead` counts no pieces."""
+    """Returns whether a stored object is one part of a larger one, as a suffix like "-0" shows.
+
+    `Follow.ahead` does not count such parts. Each is an object with a name of its own, unlike the
+    pieces of `PIECE` bytes in which any object travels.
+    """
     return "-" in name.rpartition("/")[2]
 
 

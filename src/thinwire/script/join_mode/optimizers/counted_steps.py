@@ -1,4 +1,7 @@
-"""Counts the steps of an optimizer that has no rounds, and records them in its checkpoints."""
+"""Counts the steps of an optimizer that has no rounds, and records them in its checkpoints.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +97,7 @@ class CountedSteps:
         self.on_step()
 
     def _step_is_counted(self) -> None:
+        """Runs after each step has been counted. Subclasses extend it."""
         self._data.splitter.plain_steps = self.steps - self.phase.step
 
     def _look_at_tensors(self, optimizer: Optimizer) -> None:

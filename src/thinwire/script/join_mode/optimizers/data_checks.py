@@ -253,6 +253,10 @@ class DataChecks:
     def _compare_positions(
         self, rank: int, own: DataPosition, other: DataPosition, same_global_step: bool
     ) -> None:
+        """Warns if machine `rank` has other data than this machine, or reads it in another way.
+
+        A batch size that keeps differing from the one that the data was sharded for is refused.
+        """
         machine = self._data.machine
         shapes = self._data.shapes()
         same_epoch_step = own.steps >= 0 and own.steps == other.steps

@@ -1,6 +1,8 @@
 """Counts the steps of an optimizer that has no rounds yet, since no other machine trains.
 
 A machine that trains alone thus keeps no copy of its model, and matches the plain script.
+
+A *round* is the exchange in which the machines combine their updates after some local steps.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Describes samples and batches by their content, so that machines can compare them.
 
 Equal indices do not imply equal samples, since two disks may list their files in different orders.
-Different positions do not imply different batches, since a stream may repeat each batch.
+Different positions do not imply different batches either: an `IterableDataset` may yield each batch
+several times in a row, so that machines that take turns in reading it get the same data.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ def tensors_of(batch: Any) -> list[Tensor]:
 
 def _entries(field: Any) -> np.ndarray[Any, Any] | None:
     """Returns evenly spaced elements of a field as a vector; None if its type is unsupported."""
+    # `| 1` makes a stride odd: never 0, and not aligned with rows whose length is a power of two.
     if isinstance(field, Tensor):
         if field.layout != torch.strided or field.is_nested or field.is_quantized or field.is_meta:
             return None
@@ -92,11 +94,15 @@ def digest_of(batch: Any) -> int:
         if entries is None:
             return 0
         total = zlib.crc32(entries.tobytes(), total)
-    return total | 1
+    return total | 1  # Never 0, which means unreadable.
 
 
 def samples_in(batch: Any, batch_size: int) -> int:
-    """Returns a collated batch's sample count, which is `batch_size` unless clearly smaller."""
+    """Returns the number of samples in a collated batch.
+
+    That is the longest first dimension among the batch's leading tensors, if it is above 1 and
+    below `batch_size`, as in an epoch's last batch. Otherwise it is `batch_size`.
+    """
     fields = islice(_fields(batch), PROBED_FIELDS)
     lengths = [field.size(0) for field in fields if isinstance(field, Tensor) and field.dim()]
     # A collator may pack all samples into one row.
@@ -157,7 +163,8 @@ class _ProbedDataset:
         self._dataset = dataset
 
     def __getitem__(self, index: int) -> list[float]:
-        with IsolatedRNGState([index] * len(HOST_RNGS)).active():
+        # Seed each of the host's RNGs with the index, so that all machines augment a sample alike.
+        with IsolatedRNGState(seeds=[index] * len(HOST_RNGS)).active():
             return list(map(_field_summary, islice(_fields(self._dataset[index]), PROBED_FIELDS)))
 
 

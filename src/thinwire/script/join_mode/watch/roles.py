@@ -158,6 +158,7 @@ class LoaderRoles:
         return loader in self._roles
 
     def _new_role(self, loader: Any) -> LoaderRole:
+        """Creates a new loader's role, which inherits what is known about an equivalent loader."""
         stack = stack_of_script()
         is_stream = isinstance(loader.dataset, IterableDataset)
         samplers = sampler_chain(loader)

@@ -176,7 +176,7 @@ class LoopWindows:
             if window.other_batches:
                 self._data.splitter.watch_counts(batch, samples_in(batch, role.batch_size))
             if self._check is not None:
-                self._check.hands_out(batch)
+                self._check.watch_batch(batch)
             yield batch
             if self._check is not None:
                 self._follow_check(self._check, is_last=number == count)
@@ -188,7 +188,7 @@ class LoopWindows:
 
     def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
         """Stops splitting windows if a micro-batch of the first window shows a reason to stop."""
-        reason = check.why_not_assigned(has_stepped=is_last)
+        reason = check.reason_not_to_split(has_stepped=is_last)
         if reason or is_last:
             self._check = None
         if reason:

@@ -1,4 +1,7 @@
-"""Splits the windows of Hugging Face's `Trainer`, and keeps its data at the run's step."""
+"""Splits the windows of Hugging Face's `Trainer`, and keeps its data at the run's step.
+
+A *window* is the sequence of micro-batches whose gradients are accumulated for one optimizer step.
+"""
 
 from __future__ import annotations
 
