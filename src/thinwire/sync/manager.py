@@ -114,6 +114,11 @@ class Manager:
         return self.group is not None and self.member.machine in self.group.newcomers
 
     @property
+    def stands_by(self) -> bool:
+        """Whether this machine has been turned away, and waits while others train."""
+        return bool(self._candidate.retry.stands_by_for)
+
+    @property
     def chosen_bits(self) -> float:
         """The number of bits per gradient element that the group has chosen."""
         return self.member.choice.bits if self.member.choice else SAFE_BITS

@@ -26,6 +26,12 @@ def test_a_steady_script_has_its_speed_its_loss_and_its_waiting() -> None:
     assert (record.speed, record.waiting) == pytest.approx((5, 0.25), rel=0.01)
 
 
+def test_a_machine_that_stands_by_keeps_only_its_last_loss() -> None:
+    record, status = after(meter := Meter(), 100, 0.2)
+    status.share = 0.0
+    assert meter.update_heartbeat(record, status, 101.0).losses == [2.0]
+
+
 def test_without_rounds_the_speed_is_that_of_the_last_minute() -> None:
     meter = Meter()
     record = Heartbeat()

@@ -99,6 +99,10 @@ class Meter:
         shares = heartbeat.shares
         if status.share >= 0 and round(status.share, 3) != heartbeat.share:
             shares = [*shares, [status.step + status.behind, round(status.share, 3)]][-RECENT:]
+        losses = [*heartbeat.losses, *self._new_loss(status, now)][-RECENT:]
+        if status.share == 0:
+            # These losses are an earlier model's, so they must not be compared after a return.
+            losses = losses[-1:]
         return replace(
             heartbeat,
             step=status.step,
@@ -107,7 +111,7 @@ class Meter:
             steps=status.steps,
             reached=max(heartbeat.reached, reached),
             round=status.round,
-            losses=[*heartbeat.losses, *self._new_loss(status, now)][-RECENT:],
+            losses=losses,
             speed=_four_digits(speed * status.step_weight),
             waiting=round(waiting, 3),
             waited=round(waited, 1),

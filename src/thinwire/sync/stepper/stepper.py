@@ -251,6 +251,8 @@ class Stepper:
 
     def meet(self) -> CatchUp | None:
         """Runs `Manager.meet`. If the result has a state, the caller loads its means, too."""
+        if self.manager.stands_by:
+            self._tracker.status.share = 0.0
         with self.waiting():
             catch_up = self.manager.meet()
         if catch_up is not None and catch_up.state is not None:
