@@ -8,12 +8,12 @@ from thinwire.coordination.membership.start_wait import ALL_MACHINES_TIMEOUT, St
 from thinwire.errors import ConfigError
 
 
-def test_the_wait_is_logged_once_a_minute(caplog) -> None:
+def test_the_wait_is_logged_at_growing_intervals(caplog) -> None:
     wait = StartWait(3)
     with caplog.at_level(logging.INFO, "thinwire"):
-        for waited in range(180):
+        for waited in range(600):
             wait.check(waited, ready=2)
-    assert caplog.messages == ["waiting for all 3 machines (2 ready)"] * 3
+    assert caplog.messages == ["waiting for all 3 machines (2 ready)"] * 5
 
 
 def test_the_wait_fails_after_a_day() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
+from thinwire.base.wait_log import MAX_LINE_INTERVAL
 from thinwire.coordination.membership.waits import FIRST_REMINDER
 from thinwire.coordination.store.calls import REMINDER_INTERVAL
 from thinwire.errors import ConfigError
@@ -38,5 +39,5 @@ class StartWait:
                 "machines again, or ask for fewer"
             )
         if waited > self._next_reminder and self._logs:
-            self._next_reminder += REMINDER_INTERVAL
+            self._next_reminder = waited + min(max(waited, REMINDER_INTERVAL), MAX_LINE_INTERVAL)
             LOG.info("waiting for all %d machines (%d ready)", self._machines, ready)
