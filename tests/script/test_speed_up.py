@@ -73,6 +73,12 @@ def test_three_steps_are_whole_and_none_is_mixed(batches, was_whole, read_ahead,
     assert "".join("W" if each else "." for each in found) == expected
 
 
+def test_a_loader_that_feeds_two_ranks_has_two_whole_batches_per_step() -> None:
+    steps = WholeSteps()
+    steps.first_step_ends(1000, 1, False)
+    assert [steps.takes_whole("loader", 2, ranks=2) for _ in range(7)] == [True] * 6 + [False]
+
+
 def test_neither_our_work_nor_one_slow_step_lengthens_the_few_whole_steps() -> None:
     times = StepTimes()
     for seconds, own in ((0.11, 0.0), (0.24, 0.18), (0.06, 0.0)):

@@ -172,7 +172,7 @@ def test_the_first_steps_stay_whole_so_the_last_line_is_measured(tmp_path) -> No
 def test_a_machine_that_was_too_slow_returns_at_the_data_of_its_step(tmp_path, kind) -> None:
     run = Run("bucket", 3, tmp_path)
     fast, late, alone = run.values(of_trainers("slow_for_a_while"), kind=kind)
-    assert "rounds do not wait for it" in run.logs[0]
+    assert "take all samples, and do not wait for it" in run.logs[0]
     assert len(late["seen"]) < len(fast["seen"]) == 208
     for step in range(180, 200):
         assert sorted(fast["seen"][step] + late["seen"][step]) == sorted(alone["seen"][step])

@@ -39,6 +39,7 @@ from thinwire.script.join_mode.split.choice import (
     log_no_loader,
     why_not_split,
 )
+from thinwire.script.join_mode.split.cuts import MIN_SAMPLES
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity, SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
@@ -506,7 +507,7 @@ class MachineData:
             if only_shows_length():
                 return True
             may_get_trainer = not sys.modules.keys().isdisjoint(TRAINER_MODULES)
-            if may_get_trainer and role.batch_size < self.splitter.machines:
+            if may_get_trainer and role.batch_size < MIN_SAMPLES * self.splitter.machines:
                 role.unverified_lengths[stack_of_script()] = False, self.activity.counts.steps
                 return True
         return self.is_split(role)

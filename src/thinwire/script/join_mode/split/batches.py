@@ -108,7 +108,8 @@ class BatchCutter:
             or self._splitter.needs_steady_rows
         ):
             whole_steps.end()
-        return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
+        read_ahead = len(self._loading) + len(self._arrived)
+        return whole_steps.takes_whole(self._role, read_ahead, ranks=self._per_slot)
 
     def own_indices(self, index: int, batch: Any) -> Any:
         """Returns this machine's part of the indices that a batch sampler has yielded."""

@@ -45,18 +45,25 @@ class WholeSteps:
         """Stops keeping batches whole, since other machines have trained before this one."""
         self._batches_of_step = 0
 
-    def takes_whole(self, loader: object, read_ahead: int) -> bool:
-        """Returns whether a loader's next batch stays whole; `read_ahead` batches precede it."""
+    def takes_whole(self, loader: object, read_ahead: int, ranks: int = 1) -> bool:
+        """Returns whether a loader's next batch stays whole.
+
+        Args:
+            loader: identifies the loader.
+            read_ahead: the number of its batches that the script has not trained on yet.
+            ranks: the number of ranks for which this process reads the loader.
+        """
         if not self._batches_of_step:
             return False
-        cut, whole = self._left.get(loader) or self._first_counts(read_ahead)
+        cut, whole = self._left.get(loader) or self._first_counts(read_ahead, ranks)
         self._left[loader] = (cut - 1, whole) if cut else (0, max(0, whole - 1))
         return not cut and whole > 0
 
-    def _first_counts(self, read_ahead: int) -> tuple[int, int]:
+    def _first_counts(self, read_ahead: int, ranks: int) -> tuple[int, int]:
+        batches_of_step = self._batches_of_step * ranks
         # A step that mixes whole and cut batches would count the whole batches twice.
-        rest_of_step = -read_ahead % self._batches_of_step
-        timed = MIN_STEPS * self._batches_of_step
+        rest_of_step = -read_ahead % batches_of_step
+        timed = MIN_STEPS * batches_of_step
         if self._has_whole_start:
             return 0, max(timed - read_ahead, rest_of_step)
         return rest_of_step, timed
