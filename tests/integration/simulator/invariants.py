@@ -189,6 +189,8 @@ def _survivors_stay_together(cluster: Cluster) -> Iterator[str]:
         cuts_from_listener = sum((listener in side) != (pair[0].number in side) for side in splits)
         has_shared = False
         for step in sorted(first.keys() & second.keys()):
+            if first[step].was_ended or second[step].was_ended:
+                break  # A machine that has stood by until the run's end completes its step alone.
             is_shared = first[step].exchange == second[step].exchange is not None
             if (
                 has_shared

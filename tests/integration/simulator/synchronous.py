@@ -50,11 +50,13 @@ class Waited(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """The time of a trained step, its `last_exchange`, and whether it has lost its group."""
+    """A trained step: its time, its `last_exchange`, whether it has lost its group, and whether
+    the launcher has ended the script during it."""
 
     time: float
     exchange: tuple[str, int, int] | None
     was_dropped: bool
+    was_ended: bool
 
 
 class SynchronousScript(Script):
@@ -76,6 +78,7 @@ class SynchronousScript(Script):
         self.taken: dict[int, Taken] = {}
         self.waits: list[Waited] = []
         self.steps_behind = 0
+        self._has_just_caught_up = False
 
     def run(self) -> int:
         scenario = self._scenario
@@ -133,6 +136,10 @@ class SynchronousScript(Script):
             return
         if self.step >= self._target:
             self._machine.has_lost(range(self.position, self.step))
+            if self._has_just_caught_up and self.sync.group is None:
+                # The machines for which the loader has already left out samples are gone.
+                self._machine.has_lost(range(self.step, self.step + 1))
+            self._has_just_caught_up = False
             samples = windows.assigned if has_gradient and not windows.is_idle else Counter()
             self._train(samples)
             self.position = self.step + 1
@@ -224,6 +231,7 @@ class SynchronousScript(Script):
 
     def _catch_up(self, catch_up: CatchUp) -> None:
         self._target = catch_up.steps[0]
+        self._has_just_caught_up = True
         if catch_up.state is not None:
             entries = catch_up.state.entries
             self._model.trained.data.copy_(entries["trained"])
@@ -250,7 +258,7 @@ class SynchronousScript(Script):
         self.windows.in_model.update(samples)
         was_dropped = self._was_in_group and self.last_exchange is None
         self.taken[self.step] = Taken(
-            self.process.node.scheduler.now, self.last_exchange, was_dropped
+            self.process.node.scheduler.now, self.last_exchange, was_dropped, self.got_sigterm
         )
         self.steps_behind += self._is_outranked()
         if self.last_exchange is not None:

@@ -197,7 +197,7 @@ def scripts_of(cluster: Cluster) -> list[SynchronousScript]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(QUICK_SEEDS // 2))
+@pytest.mark.parametrize("seed", [*range(QUICK_SEEDS // 2), 84, 164, 409])
 def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
     check(play(unlike_from_seed(seed)))
 
