@@ -157,7 +157,6 @@ def test_a_newcomer_that_needs_local_steps_does_not_end_a_machine_that_insists(p
     ended(first)
 
 
-@pytest.mark.exhaustive
 def test_buffers_that_follow_the_samples_lead_to_local_steps_and_a_second_log(pair) -> None:
     pair.style = "centre"
     _, logs = pair.together("--log log.jsonl")
@@ -197,7 +196,7 @@ other = nn.Linear(16, 4)
 second = torch.optim.SGD(other.parameters(), 0.1)
 for inputs, labels in batches():
     for module, stepping, seconds in ((model, optimizer, 0.0002), (other, second, 0.01)):
-        time.sleep(seconds * len(labels))
+        time.sleep(seconds * labels.nelement())
         cross_entropy(module(inputs), labels).backward()
         stepping.step()
         stepping.zero_grad()

@@ -32,6 +32,9 @@ from thinwire.transport.peers.messages import Kind, Tag
 FIRST_CHECKS = (1, 2, 3, 4, 8, 16, 32)
 CHECK_INTERVAL = 64
 """The members compare weights at these steps after a machine has joined, then at this interval."""
+EARLY_STEPS = 8
+"""Buffers that differ widely within this many steps depend on the samples. The first four steps may
+show nothing, since each machine computes the whole batch in order to time it."""
 TOLERANCE = 0.01
 """Weights may differ by this fraction of the distance that they have moved, and a buffer by this
 fraction of its norm."""
@@ -145,7 +148,7 @@ class Repairs:
 
     def writes_buffers(self, drift: Drift) -> bool:
         """Returns whether buffers differ so much and so soon that they must depend on the data."""
-        is_early = self._watches[drift.reference.optimizer].steps <= 4
+        is_early = self._watches[drift.reference.optimizer].steps <= EARLY_STEPS
         return is_early and drift.buffers > BEYOND_ROUNDING
 
     def have_differed(self, optimizer: int) -> bool:
