@@ -115,6 +115,7 @@ def reads_alone(me: Me, dtype: torch.dtype = torch.float32, **settings: Any) -> 
     ends, read, right = [], [], []
     for looks in (False, True):
         model, optimizer = wrapped(me, normed().to(dtype), **settings)
+        params = list(model.parameters())  # After the loop, this call may swap in the global model.
         for step in range(7):
             train(model.train(), optimizer, range(step, step + 1), dtype)
             if not looks:
@@ -136,8 +137,9 @@ def reads_alone(me: Me, dtype: torch.dtype = torch.float32, **settings: Any) -> 
                 model(x)  # Some scripts evaluate with gradients.
             dist.barrier()
         train(model.train(), optimizer, range(7, 8), dtype)
-        ends.append(values(model.parameters()))
+        local_weights = values(params)
         model.finish()
+        ends.append((local_weights, values(params)))
     return {"unchanged": ends[0] == ends[1], "read": read, "rows": right}
 
 
