@@ -79,7 +79,7 @@ def trains(
         first, unwritten = optimizer.round, 0
         while optimizer.position < steps:
             if away and (worker, optimizer.position) == (N - 1, 2):
-                until((me.folder / f"bucket/manifests/{away}").exists, 120)
+                until((me.folder / f"bucket/lists/{away}").exists, 120)
             if away and (worker, optimizer.position) == (0, 2 * away + 3):
                 until((me.folder / f"bucket/rounds/{away + 1}/{N - 1}").exists, 120)
             for p in (p for p in model.parameters() if p.requires_grad):

@@ -208,7 +208,8 @@ class Run:
     def values(self, job: Callable[..., Any], ranks: Any = None, **given: Any) -> list[Any]:
         """Runs a job that must end well on all ranks; returns their values, and keeps `logs`."""
         ended = self.start(job, ranks, **given)
-        assert [each.trace for each in ended if each.error] == []
+        traces = [each.trace for each in ended if each.error]
+        assert not traces, "\n".join(traces)
         self.logs = [each.log for each in ended]
         return [each.value for each in ended]
 
