@@ -27,7 +27,8 @@ def test_a_straggler_is_not_waited_for_until_it_is_quick_again(seed: int) -> Non
     faults.append(Fault("slow steps", straggler, step=15, counts="writes", seconds=30.0))
     machines = (Hardware(mbit=drawn.parameters / 1e5, step_seconds=0.025),) * N
     changes = {"machines": machines, "straggler": straggler, "faults": tuple(faults)}
-    cluster = play(replace(drawn, steps=480, H=8, **changes))
+    # Without a loader, since the shares of its shards would replace the straggler's plan.
+    cluster = play(replace(drawn, steps=480, H=8, epoch=0, **changes))
     check(cluster)
     if not drawn.faults:
         assert "rounds do not wait for it" in str(cluster.timeline)
