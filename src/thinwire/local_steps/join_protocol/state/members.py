@@ -227,6 +227,9 @@ class MachineMembership:
             return True
         if self._repeats_finished_steps(metadata, last, members.left - metadata.keys()):
             return True
+        if last is not None and members.left & {*last.ranks} and self._has_no_new_steps(metadata):
+            # A machine has saved the last round's model, which a final flush would only change.
+            return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
         advanced = most_advanced_machine(last)
         if (
@@ -239,6 +242,10 @@ class MachineMembership:
         return bool(finished) and all(
             entry.script.step <= advanced.step for entry in metadata.values()
         )
+
+    def _has_no_new_steps(self, metadata: Metadata) -> bool:
+        """Returns whether every script is still at the step of its previous round."""
+        return all(entry.script.step == self._last_steps.get(m) for m, entry in metadata.items())
 
     def _repeats_finished_steps(
         self, metadata: Metadata, last: RoundManifest | None, left: set[int]
