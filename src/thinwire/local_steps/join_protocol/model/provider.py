@@ -6,7 +6,7 @@ from collections.abc import Callable
 from threading import Event
 
 from thinwire.base.system import System
-from thinwire.coordination.store.calls import Names, StoreCoroutine
+from thinwire.coordination.store.calls import Names, Pause, StoreCoroutine, now
 from thinwire.coordination.store.layout import RoundManifest, numbers
 from thinwire.local_steps.join_protocol.model.download import total_before
 from thinwire.local_steps.join_protocol.model.requests import Request, read_requests
@@ -24,6 +24,9 @@ CHECKPOINT_MODELS = 2
 That bounds the size of the store, and the time that an export takes."""
 MIN_CACHED_BYTES = 1 << 20
 """The updates in a machine's cache may total the model's size, or this many bytes if larger."""
+LISTENER_STORE_WAIT = 2.0
+"""Seconds for which a machine that has finished waits for the listener to store the final model.
+After that it keeps its cache, from which `thinwire export` can restore the model."""
 
 
 class ModelProvider:
@@ -230,7 +233,8 @@ class ModelProvider:
         self.uploader.finish(is_needed)
         if self._disk is None:
             return
-        if has_listener or (yield from _has_checkpoint(last)):
+        # The listener stores the model now, but may fail before it has done so.
+        if (yield from _await_checkpoint(last, LISTENER_STORE_WAIT if has_listener else 0.0)):
             self._disk.turn_off()
             self._system.wait(self._cache_is_idle)
             self._disk.clear()
@@ -246,6 +250,16 @@ class ModelProvider:
         if self._disk is not None:
             self._disk.turn_off()
         self._system.wait(self._cache_is_idle, timeout=0.5)
+
+
+def _await_checkpoint(last: RoundManifest | None, seconds: float) -> StoreCoroutine[bool]:
+    """Returns whether `_has_checkpoint` becomes true within these seconds."""
+    deadline = (yield from now()) + seconds
+    while not (yield from _has_checkpoint(last)):
+        if (yield from now()) >= deadline:
+            return False
+        yield Pause(LISTENER_STORE_WAIT / 10)
+    return True
 
 
 def _has_checkpoint(last: RoundManifest | None) -> StoreCoroutine[bool]:
