@@ -417,7 +417,10 @@ class Machine:
 
     def has_posted(self, name: str, data: bytes) -> None:
         """Takes an update that has reached the store."""
-        self.scripts[-1].attempts[-1].updates.append((int(UPDATE.fullmatch(name)[1]), data))
+        script = self.scripts[-1]
+        # A call that an earlier attempt has given up may still reach the store.
+        attempt = script.attempt_of_frame.get(data, script.attempts[-1])
+        attempt.updates.append((int(UPDATE.fullmatch(name)[1]), data))
 
     # Faults.
 

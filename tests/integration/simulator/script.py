@@ -81,6 +81,7 @@ class Script:
     Attributes:
         first_step, step: its steps at its start, and now.
         attempts: its rounds.
+        attempt_of_frame: the attempt that has begun to post each frame.
         ended_at_step: its step when it learned that the run had ended without it; else None.
         ready_at, first_step_at, exited_at: the virtual time of these events; None before.
         link_at_first_step: a copy of its machine's link then.
@@ -94,6 +95,7 @@ class Script:
         self.got_sigterm = False
         self.has_failed = False
         self.attempts: list[Attempt] = []
+        self.attempt_of_frame: dict[bytes, Attempt] = {}
         self.ended_at_step: int | None = None
         self.ready_at: float | None = None
         self.first_step_at: float | None = None
@@ -291,6 +293,7 @@ class Script:
         runner.on_begin.append(self._round_begins)
         runner.on_applied.append(lambda _: self._take_run_state())
         self._watch_residual()
+        self._watch_posts()
         if self.data is not None:
             self.data.follow(protocol, runner, self._store_plans)
         elif self._scenario.straggler is not None:
@@ -400,6 +403,15 @@ class Script:
         runner = self.optimizer.runner
         planning = Planning(protocol, runner, step_sampler, lambda: work, self._store_plans)
         runner.on_applied.append(lambda _: planning.round_is_applied())
+
+    def _watch_posts(self) -> None:
+        post = self.protocol._post
+
+        def posts(round: int, frame: bytes):
+            self.attempt_of_frame[bytes(frame)] = self.attempts[-1]
+            return post(round, frame)
+
+        self.protocol._post = posts
 
     def _watch_residual(self) -> None:
         """Notes what each round tells the worker to do with its update."""

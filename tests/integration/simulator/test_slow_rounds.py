@@ -216,10 +216,20 @@ def test_a_machine_that_stands_by_finishes_if_the_other_is_gone() -> None:
 
 
 @pytest.mark.exhaustive
+def test_a_machine_that_stands_by_finishes_alone_if_the_listener_ends_while_cut_off() -> None:
+    # A machine that trains alone next calls the store at its end, so the fault strikes only then.
+    fault = Fault("partition", 0, step=72, seconds=150)
+    cluster = run_of(SLOW_CODING, SLOW_CODING, steps=300, faults=(fault,))
+    assert "so it takes over from step 56, and repeats 232 steps" in str(cluster.timeline)
+    assert all(machine.scripts[-1].saved for machine in cluster.machines)
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["kill", "partition", "hang"])
 @pytest.mark.parametrize("machine", [0, 1])
 def test_a_fault_while_one_machine_trains_ends_in_one_model(kind, machine) -> None:
-    fault = Fault(kind, machine, step=72, seconds=150)
+    outlasts_listener = (kind, machine) == ("partition", 0)  # At 150 s; see the test above.
+    fault = Fault(kind, machine, step=72, seconds=40 if outlasts_listener else 150)
     cluster = run_of(SLOW_CODING, SLOW_CODING, steps=300, faults=(fault,))
     assert cluster.struck
     assert_one_model(cluster)
