@@ -221,6 +221,7 @@ def test_a_machine_that_stands_by_finishes_alone_if_the_listener_ends_while_cut_
     fault = Fault("partition", 0, step=72, seconds=150)
     cluster = run_of(SLOW_CODING, SLOW_CODING, steps=300, faults=(fault,))
     assert "so it takes over from step 56, and repeats 232 steps" in str(cluster.timeline)
+    assert not said(cluster, "seems to hang")
     assert all(machine.scripts[-1].saved for machine in cluster.machines)
 
 

@@ -53,8 +53,10 @@ class HangWatch:
         """Updates the attributes from the script's status and the other machines' heartbeats."""
         peers = list(machines)
         progress = (status.taken, status.rounds, status.activity, tuple(status.transfer))
-        # Waiting for a round is not a hang, unless that round ended long ago.
-        is_waiting = status.waits_since and all(peer.round <= status.round + 2 for peer in peers)
+        # Waiting for a round is not a hang, unless that round ended long ago. A machine without a
+        # share stands by, and the rounds go on without it.
+        is_current = all(peer.round <= status.round + 2 for peer in peers)
+        is_waiting = status.waits_since and (is_current or status.share == 0)
         # Before its first step and after its last, a command may do anything.
         is_training = (
             status.taken and (status.holds or status.trains) and status.step != status.steps
