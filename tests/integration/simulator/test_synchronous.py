@@ -164,7 +164,8 @@ def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int)
 @pytest.mark.parametrize("mbit", [1000, 20], ids=["dense", "low rank"])
 @pytest.mark.in_ci("dense-last-departure", "dense-amid-failed call", "low rank-amid-departure")
 def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step, mbit) -> None:
-    for message in range(10):
+    # From its last low-rank step on, a machine sends only eight messages.
+    for message in range(8 if (step, mbit) == (7, 20) else 10):
         fault = Fault(kind, 2, step, message, "writes")
         machines = [Hardware(mbit, 4, latency) for latency in (0.0, 0.02, 0.0)]
         cluster = run_of(*machines, steps=8, faults=(fault,), sync="gradients")
