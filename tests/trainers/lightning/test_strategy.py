@@ -43,12 +43,13 @@ def test_the_example_learns(tmp_path) -> None:
 
 
 def test_a_trainer_that_torchrun_starts_again_goes_on_from_its_last_checkpoint(tmp_path) -> None:
-    program = Path(__file__).parents[1] / "lightning_restarts.py"
+    # As a file, it would import the folder of these tests in place of Lightning.
+    program = "-m", "tests.trainers.lightning_restarts"
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     done = subprocess.run(
-        [*torchrun, "--nproc-per-node", "2", "--max-restarts", "2", str(program), str(tmp_path)],
+        [*torchrun, "--nproc-per-node", "2", "--max-restarts", "2", *program, str(tmp_path)],
         capture_output=True, text=True, timeout=600, check=False,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
+        cwd=Path(__file__).parents[3], env={**os.environ, "OMP_NUM_THREADS": "1"},
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-4000:]
     stopped = [torch.load(tmp_path / f"life-0-{rank}.pt") for rank in range(2)]
