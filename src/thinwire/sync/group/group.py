@@ -22,7 +22,13 @@ from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
 from thinwire.sync.costs.routes import Routes, best_routes
 from thinwire.sync.group.mailbox import Mailbox, MailOfAttempt
-from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum, mark_as_left
+from thinwire.sync.group.quorum import (
+    MAX_POLL,
+    RECONNECT_SECONDS,
+    VOTE_TIMEOUT,
+    Quorum,
+    mark_as_left,
+)
 from thinwire.sync.group.view import Members, View, Vote
 from thinwire.sync.reducer.frames import Frames, Mismatch, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
@@ -78,6 +84,7 @@ class StepGroup:
         self._wake = driver.store.changes  # A message then also wakes a paused driver.
         self._failed_connects = 0
         self._waits = WaitLog()
+        self._exchange_start_time: float | None = None
         self._listener = quorum.listener()
         self._old_listener_connections: list[Connection] = []
         self._early_reduction: Reduction | None = None
@@ -120,6 +127,7 @@ class StepGroup:
         Raises:
             FrameError: a member has other tensors, or cannot be reached.
         """
+        self._exchange_start_time = self._system.monotonic()
         while len(self.members) > 1:
             if self.routes is None:
                 yield from self._compare_routes()
@@ -213,13 +221,25 @@ class StepGroup:
         return {self._machine: data, **notes}
 
     def collect(
-        self, tag: Tag, authors: Collection[int], timeout: float = math.inf
+        self,
+        tag: Tag,
+        authors: Collection[int],
+        timeout: float = math.inf,
+        is_in_transit: bool = False,
     ) -> StoreCoroutine[Mapping[int, Bytes]]:
         """Returns the `authors`' messages with a tag, except from members that moved on or left.
 
         Scripts that make different calls therefore cannot wait for each other forever.
+
+        Args:
+            tag: identifies the messages.
+            authors: the members that send them.
+            timeout: the maximum seconds to wait.
+            is_in_transit: whether the authors are known to have sent the messages. Those are then
+                awaited even if their authors have finished training.
         """
         deadline = (yield from now()) + timeout
+        self._exchange_start_time = None
 
         def awaited() -> set[int]:
             if self._system.monotonic() >= deadline:
@@ -227,7 +247,7 @@ class StepGroup:
             missing = {*authors}.intersection(self.members) - self._members_past_note()
             return missing - self.mailbox.received(tag).keys()
 
-        while not (yield from self._wait(awaited)):
+        while not (yield from self._wait(awaited, is_in_transit)):
             pass
         return {m: data for m, data in self.mailbox.received(tag).items() if m in authors}
 
@@ -283,7 +303,9 @@ class StepGroup:
         finally:
             mailbox.close(flushes=True)
 
-    def _wait(self, awaited: Callable[[], set[int]]) -> StoreCoroutine[bool]:
+    def _wait(
+        self, awaited: Callable[[], set[int]], is_in_transit: bool = False
+    ) -> StoreCoroutine[bool]:
         """Waits until `awaited` returns no member; returns False if the view has changed first."""
         mailbox = self.mailbox
         start_time = polled_at = self._system.monotonic()
@@ -301,11 +323,14 @@ class StepGroup:
                 continue
             polled_at = time
             self._close_dead_connections()
-            if self._quorum.gone(self.view, missing, time - start_time):
+            waited = min(time - start_time, VOTE_TIMEOUT) if is_in_transit else time - start_time
+            if self._quorum.gone(self.view, missing, waited):
                 break
             if (yield from self._quorum.must_vote(self.view, self.index, missing)):
                 break
-            self._waits.remind(start_time, time, missing, "to send this step's messages")
+            # An exchange has several waits, which are one long pause to the user.
+            pause_start_time = self._exchange_start_time or start_time
+            self._waits.remind(pause_start_time, time, missing, "to send this step's messages")
             yield Pause(MAX_POLL)
         yield from self._change_view(time - start_time)
         return False
