@@ -51,8 +51,8 @@ def test_further_seeds_keep_all_invariants(first: int) -> None:
 
 
 @pytest.mark.quick("0")
-@pytest.mark.in_ci(*map(str, range(8)))
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.in_ci(*map(str, range(8)), "103", "111", "315")
+@pytest.mark.parametrize("seed", [*range(100), 103, 111, 167, 315])
 def test_a_seed_with_low_rank_gradients_keeps_all_invariants(seed: int) -> None:
     check(play(low_rank_from_seed(seed)))
 

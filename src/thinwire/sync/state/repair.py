@@ -85,6 +85,7 @@ class _DriftWatch:
     Args:
         steps: the number of steps since a machine has last joined.
         first: the earliest sample of the weights.
+        were_compared: whether the members' checks have been compared in those steps.
         have_differed: whether any check in those steps has found the members' tensors to differ.
         drift: the drift that a check has found in the current step.
         sent: the weights that this machine has most recently sent since the last exchange.
@@ -94,6 +95,7 @@ class _DriftWatch:
 
     steps: int = 0
     first: Sequence[float] = ()
+    were_compared: bool = False
     have_differed: bool = False
     drift: Drift | None = None
     sent: _SentWeights | None = None
@@ -136,6 +138,7 @@ class Repairs:
             watch = self._watches[drift.reference.optimizer]
             if len(watch.first) != len(drift.reference.weights):
                 watch.first = drift.reference.weights
+            watch.were_compared = True
             if drift.differing:
                 watch.have_differed = True
                 watch.drift = drift
@@ -143,6 +146,7 @@ class Repairs:
             watch.sent = None
             if has_newcomers:  # All members must have the same history.
                 watch.steps = 0
+                watch.were_compared = False
                 watch.have_differed = False
                 watch.drift = None
 
@@ -160,7 +164,8 @@ class Repairs:
         watch = self._watches[occasion.optimizer]
         if occasion.name == AFTER_STEP and not occasion.is_final:
             return watch.drift is not None
-        return watch.have_differed
+        # If a machine has joined in the last step, no exchange is left to compare the weights.
+        return watch.have_differed or (occasion.is_final and not watch.were_compared)
 
     def step_ends(self, optimizer: int) -> bool:
         """Counts a step, after any repair, and returns whether a check is due."""
@@ -199,7 +204,8 @@ class Repairs:
         weights: dict[str, Tensor] = {}
         for number in range(1, 1 + sent.pieces):
             self._transfers.update("model", bytes_in(weights), bytes_in(local_weights))
-            messages = yield from group.collect(tag._replace(key=sent.key, number=number), [leader])
+            piece_tag = tag._replace(key=sent.key, number=number)
+            messages = yield from group.collect(piece_tag, [leader], is_in_transit=True)
             if not messages:
                 return {}
             weights |= tensor_file.load(io.BytesIO(messages[leader]))
@@ -243,10 +249,9 @@ class Repairs:
             self._log(watch.drift)
 
     def _log(self, drift: Drift) -> None:
-        text = (
-            f"the weights of machines {drift.differing} differ from those of machine "
-            f"{self._machine}"
-        )
+        is_reference = self._machine not in drift.differing
+        reference = f"machine {self._machine}" if is_reference else "the other machines"
+        text = f"the weights of machines {drift.differing} differ from those of {reference}"
         norm = math.hypot(*drift.reference.weights)
         is_rounding = drift.weights <= BEYOND_ROUNDING * norm and drift.buffers <= SUSPICIOUS
         if is_rounding and not self._has_logged:
