@@ -401,7 +401,8 @@ class Manager:
     ) -> Report:
         """Completes the training loop's report with the fields that only the manager knows."""
         replica = self._setup.replica
-        exchanges = replica.estimates().exchanges
+        estimates = replica.estimates()
+        exchanges = estimates.exchanges
         costs = replica.costs(2)
         link = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
         if len(mean.flat) > self._largest_entries:
@@ -421,6 +422,7 @@ class Manager:
             has_share=frame.header.gradient.divisor > 0,
             period=self._reviewer.period(exchanges),
             keeps_machines=self._setup.keeps_machines,
+            is_last_step=estimates.steps_left is not None and estimates.steps_left <= 1,
         )
 
     def _log_routes(self, group: StepGroup) -> None:

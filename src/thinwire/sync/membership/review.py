@@ -130,6 +130,8 @@ class Reviewer:
             self._exchange_ends.clear()
         elif self._is_settled(reports):
             self._schedule(group.index, reports, exchanges)
+        if any(report.is_last_step for report in reports.values()):
+            return set()  # A member that left now would miss the repair of the final weights.
         return too_slow | _members_without_share(assignment, frames, workload)
 
     def cost_of_retry(self, reports: Reports, workload: Workload) -> float:

@@ -159,6 +159,7 @@ class Report(NamedTuple):
         may_be_virtual: whether the member may share a computer with machines of another `host`.
         is_contention_clear: whether its solo steps stand out from the noise of its other steps.
         was_timed_alone: whether `step.whole` was timed while no other machine was at work.
+        is_last_step: whether the member's script is about to end its training.
     """
 
     step: StepReport = StepReport()
@@ -173,6 +174,7 @@ class Report(NamedTuple):
     may_be_virtual: bool = False
     is_contention_clear: bool = False
     was_timed_alone: bool = False
+    is_last_step: bool = False
 
 
 Reports = Mapping[int, Report]
