@@ -198,9 +198,11 @@ def test_the_doctors_commands_train_over_ipv6_alone(machines) -> None:
     assert "NCCL_SOCKET_IFNAME=eth is set here, which leaves out wg0" in results[1].text
     shown = [re.findall(r"with: (GLOO.*? train\.py)", result.text)[0] for result in results]
     assert "NCCL_SOCKET_IFNAME=wg0 NCCL_SOCKET_FAMILY=AF_INET6 thinwire run torchrun" in shown[0]
-    for process in [machines.start(*each) for each in zip(TUNNEL, shown, strict=True)]:
-        result = ended(process)
-        assert (result.code, " rounds: sent " in result.text) == (0, True), result.text[-3000:]
+    started = [machines.start(*each) for each in zip(TUNNEL, shown, strict=True)]
+    first, second = map(ended, started)
+    assert (first.code, second.code) == (0, 0), first.text + second.text
+    assert " rounds: sent " in first.text
+    assert re.findall(r"weights \S+", first.text) == re.findall(r"weights \S+", second.text) != []
 
 
 @pytest.mark.network
