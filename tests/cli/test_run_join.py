@@ -152,7 +152,7 @@ def test_a_machine_that_comes_just_after_its_listener_has_failed_learns_why(mach
     assert machines.start(f"--listen {at} --key key --machine 0/2 false").wait(30) == 1
     second = machines.start(f"--join {at} --key key --machine 1/2 cat")
     line = line_with("machine 0", second.stderr)
-    assert "before its first step: exit code 1. Fix that there" in line
+    assert "before its first step: exit code 1. Fix the error on that machine" in line
 
 
 @pytest.mark.exhaustive
