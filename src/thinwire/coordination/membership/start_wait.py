@@ -14,7 +14,7 @@ ALL_MACHINES_TIMEOUT = 24 * 3600.0
 
 
 class StartWait:
-    """Logs how many machines are still missing, and ends the wait if they never come.
+    """Logs how many machines are ready, and ends the wait if the rest never start.
 
     Args:
         machines: the number of machines that the first step needs.

@@ -20,8 +20,8 @@ from thinwire.local_steps.worker.worker import Worker
 CHECKPOINT_INTERVAL = 100
 """A checkpoint that no machine has requested is stored only at multiples of this round count."""
 CHECKPOINT_MODELS = 2
-"""It is stored only if the updates since the last checkpoint total this many model sizes.
-That bounds the size of the store, and the time that an export takes."""
+"""An unrequested checkpoint is stored only if the updates since the last checkpoint total this many
+model sizes. This bounds the size of the store, and the time that an export takes."""
 MIN_CACHED_BYTES = 1 << 20
 """The updates in a machine's cache may total the model's size, or this many bytes if larger."""
 LISTENER_STORE_WAIT = 2.0

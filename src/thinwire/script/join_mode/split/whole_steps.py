@@ -50,7 +50,7 @@ class WholeSteps:
 
         Args:
             loader: identifies the loader.
-            read_ahead: the number of its batches that the script has not trained on yet.
+            read_ahead: the number of loaded batches that the script has not trained on yet.
             ranks: the number of ranks for which this process reads the loader.
         """
         if not self._batches_of_step:
