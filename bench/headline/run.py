@@ -49,7 +49,7 @@ NANOGPT = {THINWIRE: [], ALONE: []}
 BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
 METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
-SCORES = ("loss", "printed", "accuracy", "evaluating")
+SCORES = ("loss", "printed", "accuracy")
 NANOGPT_ON_CPU = {
     "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
     "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,

@@ -2,10 +2,9 @@
 
     sudo python -m bench.headline.synchronous lora --seeds 0 1 2
     sudo python -m bench.headline.synchronous banking --data BANKING77
-    sudo python -m bench.headline.synchronous evaluations --data BANKING77
-    sudo python -m bench.headline.synchronous slow_link --data BANKING77
 
-BANKING77 holds that dataset's train.csv and test.csv. Run nothing beside this. Needs root on Linux.
+BANKING77 holds that dataset's train.csv and test.csv. Stored runs are left out.
+Run nothing beside this. Needs root on Linux.
 """
 
 from __future__ import annotations
@@ -31,14 +30,9 @@ from bench.netlab import jobs
 from thinwire.cli.signals import run_program
 
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
-"""With these, two ranks together have one machine's step."""
+"""The arguments with which two ranks together take one machine's step."""
 HALF_OF_LORA = ["--accumulation=1", "--samples=96"]
-OF_JOB = {
-    "lora": ["--each-step"],
-    "banking": [],
-    "evaluations": ["--eval-steps=50"],
-    "slow_link": [],
-}
+JOB_ARGUMENTS = {"lora": ["--each-step"], "banking": []}
 
 
 def measure_one(method: str, script: list[str], job: str) -> stored.Row:
@@ -58,13 +52,13 @@ def measure_all(asked: argparse.Namespace) -> None:
     stored.origin()
     job = asked.job
     command = f"python -m bench.headline.synchronous {job}"
-    model = "lora" if job == "lora" else "banking"
-    of_script = argparse.Namespace(job=model, samples=None, data=asked.data)
+    script_options = argparse.Namespace(job=job, samples=None, data=asked.data)
     for seed in asked.seeds:
-        script = [*script_of(of_script, seed), *OF_JOB[job]]
+        script = [*script_of(script_options, seed), *JOB_ARGUMENTS[job]]
         for method in METHODS[job]:
-            found = measure_one(method, script, job)
-            stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)
+            key = {"job": job, "method": method, "seed": seed}
+            if not stored.find(stored.reusable(NAME), **key):
+                stored.store(NAME, command, key, measure_one(method, script, job))
     print("`python -m bench.pages` writes the page, and its picture")
 
 
@@ -76,7 +70,7 @@ def main() -> int:
     asked = parser.parse_args()
     if asked.job != "lora" and asked.data is None:
         parser.error(f"{asked.job} needs --data DIR")
-    return run_program(NAME, lambda: measure_all(asked), "start it again")
+    return run_program(NAME, lambda: measure_all(asked), "the same command continues")
 
 
 if __name__ == "__main__":

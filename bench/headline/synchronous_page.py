@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
@@ -15,14 +15,12 @@ FAST_LINK = "two machines, 1 Gbit/s"
 FAST_DDP = "DDP, 1 Gbit/s"
 HALVES = "two unconnected halves"
 LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP)}
-"""The rate and the round trip of each."""
+"""The rate and the round-trip time of each link of the LoRA job."""
 SLOW_RATE = 20e6
 SLOW_LINK = "two machines, 20 Mbit/s"
 METHODS = {
     "lora": (ALONE, *LINKS, FAST_DDP, HALVES),
-    "banking": (ALONE, FAST_LINK, FAST_DDP),
-    "evaluations": (ALONE, FAST_LINK),
-    "slow_link": (ALONE, SLOW_LINK),
+    "banking": (ALONE, FAST_LINK, FAST_DDP, SLOW_LINK),
 }
 ABOUT = """\
 These runs use the README's commands with default settings. A machine is a network namespace with
@@ -34,13 +32,10 @@ single-machine run of that seed. *Over one machine's* is the ratio of their held
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
-EVALUATIONS = """\
-The same job evaluates 3,080 samples after every 50 steps, and the machines share that work. The
-first table gives the time and the speedup of the whole command, the evaluations and the steps."""
 ON_SLOW_LINK = """\
-The same job runs without evaluations and with `--sync gradients`, and sends low-rank factors. One
-core needs about a tenth of a second per step to compute them, and the embedding's rows are sent
-only after the backward pass."""
+At 20 Mbit/s the command has `--sync gradients`, and the run sends low-rank factors. One core needs
+about a tenth of a second per step to compute them, and the embedding's rows are sent only after the
+backward pass."""
 NOTES = """\
 On both links the run chose 4-bit gradients. On two machines, a step's loss is the mean of the
 losses that they logged. In *two unconnected halves*, each machine does half of the work without
@@ -95,24 +90,6 @@ def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
     return [table([*head, last], lines), source(rows)]
 
 
-def _table_of_times(rows: Sequence[Row]) -> str:
-    """Returns the other spans of runs with evaluations, each with its speedup."""
-    spans: dict[str, Callable[[Row], float]] = {
-        "from the command to its exit": lambda run: run["until_exit"],
-        "the evaluations": lambda run: run["evaluating"],
-        "the steps": lambda run: run["seconds"] - run["evaluating"],
-    }
-    lines = []
-    for method in METHODS["evaluations"]:
-        runs = find(rows, method=method)
-        cells = [method]
-        for span in spans.values():
-            gains = (span(find(rows, method=ALONE, seed=r["seed"])[0]) / span(r) for r in runs)
-            cells.append(f"{median(map(span, runs)):.0f} s, {median(gains):.2f}x")
-        lines.append(cells)
-    return table(["", *spans], lines)
-
-
 def _table_of_drift(rows: Sequence[Row]) -> list[str]:
     head = ["weights", "the other machine has", *(f"{n:,} steps" for n in rows[0]["steps"])]
     lines = [[r["dtype"], r["other"], *(f"{each:.1e}" for each in r["distances"])] for r in rows]
@@ -134,13 +111,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         BANKING,
         *_table(rows, "banking", "accuracy"),
         NOTES_ON_BANKING,
-        "## MiniLM with evaluations",
-        EVALUATIONS,
-        _table_of_times(find(rows, job="evaluations")),
-        *_table(rows, "evaluations", "accuracy"),
-        "## MiniLM on a slow link",
         ON_SLOW_LINK,
-        *_table(rows, "slow_link", "accuracy"),
         "## Drift by rounding",
         DRIFT,
         *_table_of_drift(find(rows, job="drift")),

@@ -18,7 +18,6 @@ parser.add_argument("--samples", type=int, help="of each file; by default all")
 parser.add_argument("--lr", type=float, default=2e-4)
 parser.add_argument("--batch", type=int, default=32, help="the samples of a step on each rank")
 parser.add_argument("--accumulation", type=int, default=1)
-parser.add_argument("--eval-steps", type=int, help="evaluate after every so many steps")
 parser.add_argument("--frozen-embeddings", action="store_true")
 parser.add_argument("--untrained", action="store_true", help="only score the model as it starts")
 parser.add_argument(
@@ -70,8 +69,6 @@ arguments = hf.TrainingArguments(
     gradient_accumulation_steps=given.accumulation,
     learning_rate=given.lr,
     warmup_steps=20,
-    eval_strategy="steps" if given.eval_steps else "no",
-    eval_steps=given.eval_steps,
     save_strategy="no",
     seed=given.seed,
     use_cpu=True,
@@ -84,8 +81,6 @@ if not given.untrained:
     trainer.train()
 trainer.save_model("model")
 found = {"began": trainer.began, "saved": time.time()}
-if given.eval_steps:
-    found["evaluating"] = sum(each.get("eval_runtime", 0) for each in trainer.state.log_history)
 scores = trainer.evaluate()
 found |= {"loss": scores["eval_loss"], "accuracy": scores["eval_accuracy"]}
 file = Path("model/model.safetensors")
