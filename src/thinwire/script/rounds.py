@@ -221,6 +221,11 @@ class ScriptRounds(HookedRounds):
             super().follow_step(receive)
 
     def _step_done(self) -> None:
+        """Counts the step that the optimizer has just taken, and runs a round if one is due.
+
+        A step with which the script only catches up does not count toward a round. Once the run has
+        ended, each step is undone by restoring the global model.
+        """
         keeper = self.state_keeper
         self._idle_rounds = 0
         if keeper.passes_step:

@@ -310,6 +310,14 @@ class Manager:
         return is_recent and running <= self._leader.standing_by
 
     def _meet(self) -> StoreCoroutine[CatchUp | None]:
+        """Runs the rendezvous of `meet`: finds a group if needed, and does the leader's work.
+
+        The leader's orders are sent with the next exchange. A machine without a group follows its
+        own orders at once.
+
+        Returns:
+            The state or the steps that this machine must catch up on; None if there are none.
+        """
         member = self.member
         self._met_at = self._clock()
         self._view_at_meeting = self._setup.channel.view()

@@ -172,7 +172,7 @@ class Choco(Stepping):
             in_range(self, "trigger", self.trigger, 0.0, 1e30)
 
     def threshold(self, round: int) -> float:
-        """Returns the trigger of that round.
+        """Returns the trigger threshold for the given round.
 
         Example:
             >>> [Choco(trigger=((0, 1e-2), (500, 1e-4))).threshold(round) for round in (0, 500)]
@@ -326,6 +326,17 @@ class EdgeGossip(Stepping):
     def _exchange_on_edges(
         self, x: Tensor, state: ExchangeState, ctx: RoundContext
     ) -> CommCoroutine[EdgeRound]:
+        """Swaps compressed differences with each neighbour; returns the new replicas and pull.
+
+        Args:
+            x: (d,) float32, this worker's model after its local steps.
+            state: the replicas from before this round, which are not modified.
+            ctx: the round's context.
+
+        Raises:
+            NonFiniteError: `x` is not finite, or a neighbour reports such a model.
+            FrameError: a neighbour's frame is broken.
+        """
         C, max_bytes = ctx.compressor, max_message_bytes(ctx)
         row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
         neighbours = [j for j in row if j != ctx.rank]

@@ -100,6 +100,11 @@ class Marsit(Exchange):
         return direction, {"residual": u - direction}
 
     def _sample(self, u: Tensor, ctx: RoundContext, coder: PieceCoder) -> CommCoroutine[Tensor]:
+        """Returns the sign bit of a random worker's `u` for each element, as (d,) int32.
+
+        Each segment travels around the ring twice. The first lap merges the workers' bits, and the
+        second lap distributes the result, so all workers return the same bits.
+        """
         N, r, table = ctx.N, ctx.rank, kernels.active(u.device)
         right, left = (r + 1) % N, (r - 1) % N
         bits = torch.zeros(len(u), dtype=torch.int32, device=u.device)

@@ -243,7 +243,7 @@ def _shape_piece(t: Trained, out: Tensor, leads: bool) -> None:
 
 
 def _used_rows(t: Trained) -> Tensor | None:
-    """Returns the rows of an embedding that have something to send; None if most may have."""
+    """Returns the rows of an embedding that may have an update; None to process all rows."""
     # Finding the rows on a GPU would synchronize with the host.
     is_on_cpu = t.end.device == t.anchor.device == host.CPU
     if t.decay or not (is_on_cpu and t.end.dim() == 2 and t.end.is_contiguous()):
@@ -306,6 +306,13 @@ def _write_ends(batch: list[Trained], values: Tensor) -> None:
 
 
 def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = False) -> _Stacks:
+    """Stacks a batch of tensors, and computes the change that the local steps have learned.
+
+    Args:
+        batch: tensors with the same shape, dtype and weight decay.
+        device: the device of the tensors' anchors, and of the result.
+        orthogonalizes: whether to also orthogonalize `learned`.
+    """
     first = batch[0]
     rows = len(first.end) if first.end.dim() else 1
 

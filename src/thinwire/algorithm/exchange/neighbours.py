@@ -223,6 +223,19 @@ def _mix_received(
     ctx: RoundContext,
     repair: ReplicaRepair | None,
 ) -> NeighbourSum:
+    """Decodes the neighbours' frames, and returns their weighted sum with the local message.
+
+    Args:
+        local_payload: this worker's compressed message; None if it has sent no update.
+        received: each neighbour's frame, by rank. An empty frame stands for a lost message.
+        row: the weights W_ij of this worker and its neighbours, by rank j.
+        ctx: the round's context.
+        repair: the state of the repair protocol; None if lost messages are not repaired.
+
+    Raises:
+        NonFiniteError: a neighbour reports a message that is not finite.
+        FrameError: a neighbour's frame is broken.
+    """
     C = ctx.compressor
     mixed, missed, requesters, replicas = ctx.zeros(), [], [], {}
     unchecked: list[Reader] = []

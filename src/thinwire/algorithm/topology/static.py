@@ -29,7 +29,7 @@ WEIGHTS: tuple[Weights, ...] = ("metropolis", "lazy", "fastest")
 
 @dataclass(frozen=True, repr=False)
 class Static(Topology, ABC):
-    """An undirected graph that never changes; W is symmetric and no entry is negative.
+    """An undirected graph that never changes; W is symmetric and nonnegative.
 
     Args:
         weights: "metropolis": W_ij = 1/(1 + max(d_i, d_j)), which needs only the neighbours'
@@ -99,7 +99,7 @@ def edge_weight(graph: Uniform, N: int) -> float:
 
 
 def cycle(length: int) -> Matrix:
-    """Returns the Laplacian's eigenvalues of a closed line; two workers have a single edge.
+    """Returns the Laplacian eigenvalues of a cycle graph; two workers have a single edge.
 
     Example:
         >>> cycle(1).tolist(), cycle(2).tolist(), cycle(4).round(12).tolist()
@@ -512,7 +512,7 @@ def fastest(N: int, edges: Sequence[tuple[int, int]]) -> list[float]:
     exactly.
 
     Args:
-        N: workers, at most 64.
+        N: the number of workers, at most 64.
         edges: pairs of distinct ranks that connect all workers.
 
     Source: Boyd, Diaconis, Xiao, "Fastest mixing Markov chain on a graph" (2004).
@@ -534,6 +534,15 @@ def fastest(N: int, edges: Sequence[tuple[int, int]]) -> list[float]:
 
 
 def _center(s: float, w: Matrix, t: float, A: Matrix, touches: Matrix) -> tuple[float, Matrix]:
+    """Returns the (s, w) that minimizes the barrier function of `fastest`, by Newton's method.
+
+    Args:
+        s: the initial bound on |lambda_2|.
+        w: (edges,), the initial edge weights. With `s`, they must be inside the barrier's domain.
+        t: the position on the central path.
+        A: (edges, N), the signed incidence matrix.
+        touches: (edges, N), the absolute values of `A`.
+    """
     E, N = A.shape
     for _ in range(100):
         M = _spread(w, A)

@@ -322,6 +322,15 @@ class Failover:
         self._move_to(Deputy(self.addresses.own, is_own=True), self._machine)
 
     def _move_to(self, deputy: Deputy | None, rank: int) -> None:
+        """Switches this machine to another port's store, and logs the switch.
+
+        If this machine was a deputy, it stops serving the run. If the previous port no longer
+        answers, that port's machine is reported to the registry as lost.
+
+        Args:
+            deputy: the port that serves the run from now on; None for the listener.
+            rank: that port's rank, which names the deputy's machine in the log.
+        """
         registry = self._run_registry
         old_deputy = self._deputy
         lost_machines = []

@@ -283,6 +283,11 @@ class RealHost:
             LOG.info("%s", hint)
 
     def _invite(self, options: JoinOptions, listen: Address) -> None:
+        """Shows the user the `thinwire run` command with which another machine joins.
+
+        If the user has given `--key`, the other machines need a copy of that key file. Otherwise
+        they use the run's invitation.
+        """
         is_numbered = options.numbering == "user"
         next_machine = 1 if options.machine == 0 else 0
         words = ["--machine", f"{next_machine}/{options.machines}"] if is_numbered else []

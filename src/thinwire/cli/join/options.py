@@ -286,6 +286,7 @@ def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, 
 
 
 def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
+    """Raises a ConfigError if `--sync` or `--min-bits` is invalid or conflicts with an option."""
     if join_options.sync not in (None, "gradients", "updates"):
         raise ConfigError(
             f"--sync {brief(join_options.sync)}: give --sync gradients, or --sync updates"

@@ -159,6 +159,12 @@ class Supervisor:
         return is_sent
 
     def _run(self) -> None:
+        """Runs the heartbeat thread, until the final heartbeat is stored or may not be written.
+
+        Each iteration reads the script's status. The store is contacted only if a poll is due, or
+        if the heartbeat has an urgent change. After a store error, the script is told that it is
+        disconnected, and the next poll tries again.
+        """
         has_failed = False
         has_restarted = False
         while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_change):
@@ -219,6 +225,10 @@ class Supervisor:
     # This machine's heartbeat.
 
     def _measure(self, now: float) -> None:
+        """Updates the next heartbeat from the script's status, without writing it to the store.
+
+        It also checks whether the script hangs, and records events in the machine's history.
+        """
         status = self._status = self._channel.status() or self._status
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
         previous = self._heartbeat
@@ -307,6 +317,11 @@ class Supervisor:
     # The heartbeats of all machines.
 
     def _exchange(self, now: float) -> None:
+        """Polls the store, sends a heartbeat if one is due, and updates the script's view.
+
+        Now and then it also backs up the objects from which a lost run can be restored. Finally,
+        it ends the command if the run is done.
+        """
         registry = self._registry
         self._polled_at = now
         is_minimizing = self._minimizes_requests(now)
@@ -396,6 +411,15 @@ class Supervisor:
     # A store that has lost this run, or holds a different run.
 
     def _check_run(self) -> None:
+        """Handles a store that lacks this machine's last heartbeat, or that holds another run.
+
+        If the store holds this run, a missing heartbeat is sent again. Otherwise, a machine that
+        has trained tries to restore its run, and a machine that has not trained restarts its
+        command to join the stored run.
+
+        Raises:
+            ConnectionError: the store holds no run, and this machine has not trained yet.
+        """
         registry = self._registry
         has_trained = self._status.taken > 0
         try:

@@ -169,6 +169,12 @@ def only_among(
 
 
 def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: int) -> Review:
+    """Returns the review of a plan that splits each step, after a round of H steps.
+
+    The review is empty if a machine with a share has no step time under the newest plan. If the
+    user has set the machines' speeds, the plan counts as balanced. The review includes the measured
+    speeds only once the imbalance has lasted long enough to justify new shares.
+    """
     plan = before.newest
     whole_steps = []
     for machine, share in enumerate(plan.shares):

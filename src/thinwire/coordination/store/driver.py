@@ -250,6 +250,13 @@ class Driver:
             LOG.info("waiting for %s to complete a request (%.0f s so far)", self.store, waited)
 
     def _answer(self, request: StoreOp) -> Any:
+        """Executes one request, and returns the value to send back into the coroutine.
+
+        Calls that read, write or list objects are retried; a removal is tried only once.
+
+        Raises:
+            Offline: the driver is offline, or the store has failed for `offline_after` seconds.
+        """
         store = self.store
         if isinstance(request, Pause):
             self._pause(request.seconds)

@@ -37,6 +37,11 @@ def install(module: Any) -> None:
 
 
 def _split_windows(cls: Any) -> None:
+    """Patches the `Accelerator` class `cls`, so that machines can split accumulation windows.
+
+    A window is the sequence of micro-batches of one optimizer step. If the run does not split its
+    steps, the loop is only observed.
+    """
     from thinwire.script.libraries.windows.accelerate import LoopWindows
 
     data = machine_data()

@@ -221,6 +221,11 @@ class JoinedCallback:
             trainer.should_stop = True
 
     def _skip_to_run_step(self, trainer: Any) -> None:
+        """Advances the trainer past the steps that the run has taken without this machine.
+
+        The skipped steps are also added to the rounds' step count, and to the `FitWindows` if the
+        run splits its steps.
+        """
         from thinwire.trainers.follow import StepSkipper
 
         rounds = newest_rounds()

@@ -131,6 +131,10 @@ class JoinedCallback:
             joined_world().trainer_resumes(state.global_step)
 
     def _split_steps(self, loader: Any) -> None:
+        """Decides whether this training splits its steps, and if so creates its `TrainerWindows`.
+
+        `loader` is the trainer's training loader, which Accelerate may have wrapped.
+        """
         from thinwire.script.libraries.windows.transformers import TrainerWindows
 
         data = machine_data()

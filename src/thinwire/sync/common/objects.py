@@ -287,6 +287,12 @@ class Objects:
         return ("model/0/" if is_exported else f"object/{number}/") + unwrapped_name(name)
 
     def _entries_of_module(self, number: int, with_frozen: bool) -> dict[str, Any]:
+        """Returns the state entries of the module that is object `number`, without copying them.
+
+        A tied parameter appears only under its first name. Frozen parameters are left out, unless
+        `with_frozen` is set and this is the first trained module, and not a PEFT model. The first
+        trained module also gets the entry "export/0".
+        """
         module = self._modules[number]
         # An export of adapters does not need the base model.
         with_frozen &= number == self._main_index and not hasattr(module, "peft_config")
@@ -328,6 +334,7 @@ class Objects:
         module.load_state_dict(state, strict=False)
 
     def _check(self) -> None:
+        """Raises a ConfigError if an object cannot be sent, or cannot take synchronous steps."""
         for number, obj in enumerate(self._objects):
             description = f"argument {number + 1} of connect(), a {type(obj).__name__},"
             has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")

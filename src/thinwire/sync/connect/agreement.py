@@ -148,6 +148,17 @@ class LoopAgreement:
         return outcome
 
     def _after_void_exchange(self, frames: Frames, step: int) -> Outcome:
+        """Decides how to continue after an exchange in which machines were at different batches.
+
+        A machine may stay if it is at the reference's batch. For a limited number of exchanges, it
+        may also stay if a skipped batch explains the difference.
+
+        Returns:
+            `RETRY` if this machine is at the furthest batch of all that stay; else `LEAVE_OUT`.
+
+        Raises:
+            ConfigError: this machine may not stay.
+        """
         labels = {machine: header.batch for machine, header in frames.headers.items()}
         local_label = labels[self._machine]
         reference = labels[self._reference]

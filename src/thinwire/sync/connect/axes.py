@@ -44,7 +44,7 @@ NAME_LIST = (
 
 
 class Field(NamedTuple):
-    """A tensor, an array or a list that has one entry for each sample along `axis`."""
+    """A tensor, an array or a list that has one element for each sample along `axis`."""
 
     path: Path
     value: Any
@@ -100,7 +100,7 @@ class BatchLayout:
     def checking(
         self, models: Iterable[nn.Module], fields: Sequence[Field], samples: int
     ) -> Iterator[None]:
-        """Checks during a block that no sequence layer takes the cut axis for its time.
+        """Checks during a block that no sequence layer treats the cut axis as its time axis.
 
         Args:
             models: the modules that may have such layers.
@@ -123,7 +123,7 @@ class BatchLayout:
                     yield from self._fields(value[key], (*path, key), field_dim)
         elif isinstance(value, Tensor | np.ndarray):
             if value.ndim:
-                # Labels and lengths have no time, so they follow the samples of any other field.
+                # Labels and lengths have no time axis, so their samples are along axis 0.
                 axis = dim if isinstance(dim, int) and -value.ndim <= dim < value.ndim else 0
                 yield Field(path, value, axis)
         elif is_list_of_scalars(value) or self._is_list_of_samples(value, path, dim):
@@ -146,6 +146,15 @@ class BatchLayout:
         return self._holds_samples[path]
 
     def _guess_if_samples(self, values: Sequence[Any], is_named: bool) -> bool:
+        """Returns whether a list in a batch seems to hold one item per sample, and not per field.
+
+        The main evidence is whether the list's length is one of the loader's batch sizes. Some
+        ambiguous lists cause a warning, or a ConfigError if the layout is strict.
+
+        Args:
+            values: the list's items; there is at least one.
+            is_named: whether the user has given a `dim` that applies to this list.
+        """
         is_default = getattr(self._loader, "collate_fn", None) is default_collate
         if is_default or len({_sample_type(value) for value in values}) > 1:
             return False

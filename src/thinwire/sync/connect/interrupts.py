@@ -80,6 +80,10 @@ class Interrupts:
         self.number = self._waiting_number
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
+        """Handles a signal: holds it back during a step, and otherwise delivers it at once.
+
+        A second Ctrl-C is delivered even during a step, unless it follows within `REPEAT_SECONDS`.
+        """
         if os.getpid() != self._process:  # A forked child has inherited this handler.
             if get_worker_info() is None:  # The step may need a worker's next batch.
                 signal.signal(number, self._handlers[number])

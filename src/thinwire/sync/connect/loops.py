@@ -231,6 +231,14 @@ class Loops:
             replica.set_rng(replica.starts[key])
 
     def _loop_begins(self, start: int) -> None:
+        """Counts a new loop, and sets its position to index `start`, or to that of a held state.
+
+        A state is held if it was received while the program was in an earlier loop than the run.
+        If the run has already completed the new loop, the position stays unchanged.
+
+        Raises:
+            ConfigError: the program keeps starting loops after the run has ended.
+        """
         self._loop_count += 1
         self._replica.epochs |= self._ended_epochs
         self._has_yielded = False

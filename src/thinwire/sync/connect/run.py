@@ -455,6 +455,12 @@ class Run:
         weight: float | None,
         local_metrics: Metrics,
     ) -> dict[str, float]:
+        """Reduces the gradients for `all_reduce`, and returns the metrics of the whole step.
+
+        If the pass is a replay, or its batch is left out, the gradients are zeroed, and the rest of
+        the pass has no effect. A replay then returns the stored metrics of the last step, and a
+        batch that is left out returns zeros.
+        """
         assert step.share is not None
         values: dict[str, float] | None = local_metrics.means | local_metrics.sums
         if step.undo is not None:

@@ -348,6 +348,10 @@ def read_frame(data: Bytes, machine: int, local_frame: StepFrame) -> StepFrame:
 
 
 def _parse(data: Bytes) -> StepFrame:
+    """Parses the bytes from `StepFrame.to_bytes`.
+
+    Damaged bytes raise one of the errors that `read_frame` converts to a FrameError.
+    """
     (
         layout, divisor, joined_at, passes, epoch, batch, batches, step, schedule, terms,
         overflows, is_whole, is_scaled, is_newcomer, has_place, may_drop, is_empty, is_repeat,

@@ -139,7 +139,7 @@ class Reduction:
 
     Args:
         mean: holds the gradients, and receives their mean.
-        bits: the gradient's width.
+        bits: the number of bits per gradient element.
         roles: the members, and the owners of shards.
         mail: carries the messages.
         pause: a function that is called between two polls of a busy device.
@@ -291,6 +291,11 @@ class Reduction:
         return self.mean.codecs(self._bits)[bucket].blocks
 
     def _scatter(self, bucket: int, sent: _SentBucket) -> None:
+        """Sends a bucket's shards to their owners; without owners, its whole body to all members.
+
+        If the body has not reached the host yet, nothing is sent, and `advance` tries again. A body
+        that overflows is never sent. A member without a share sends messages without a body.
+        """
         body = None
         if sent.body is not None:
             self._staged_bytes -= sent.body.pinned_bytes

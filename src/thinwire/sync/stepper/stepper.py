@@ -82,7 +82,7 @@ class Caller(Protocol):
 
 
 class LoggedStep(NamedTuple):
-    """The log record of an optimizer's step; `gradient_bits` is None on a machine alone."""
+    """The log record of an optimizer's step; `gradient_bits` is None if the machine is alone."""
 
     optimizer: int
     machines: int = 1
@@ -106,7 +106,7 @@ class StepperOptions(NamedTuple):
     Args:
         device: where the model computes.
         advice: the fixes that warnings suggest.
-        speed: the option of `thinwire run` with this name.
+        speed: the value of `thinwire run --speed`.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
         ends_at_signal: whether a script that has got a signal must not wait for a repair.
@@ -397,6 +397,10 @@ class Stepper:
             summary.review_ends(frames.reports, member.assignment.newest.number, member.costs)
 
     def _report(self) -> Report:
+        """Returns this machine's measurements for a review.
+
+        The report has no step times until `MIN_STEPS` steps have been timed.
+        """
         times = self._times
         step = StepReport(
             plan=times.steps[-1].plan if times.steps else 0,

@@ -85,6 +85,11 @@ class ServedFolder:
     def _answer(
         self, client: _Client, request: Message, data: Iterator[bytes | memoryview]
     ) -> None:
+        """Executes one request, and queues its answer in the client's outbox; MUTE has no answer.
+
+        A request of any kind that is not handled explicitly creates an object from `data`, the
+        pieces of the request's payload. `serve` reports an OSError or a ConfigError to the client.
+        """
         name, yes = checked_name(request.name), Message(Kind.YES, request.number)
         if request.kind == Kind.GET:
             client.outbox.transfer(self._object(client, request.number, name))

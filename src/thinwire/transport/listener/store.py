@@ -160,6 +160,13 @@ class PortStore(Store):
         return Address.of(f"{deputy.target}/{self._address.folder}"), deputy.is_own
 
     def _connected(self) -> Connection:
+        """Returns the open connection, or else connects to the port that now serves the run.
+
+        Raises:
+            ConfigError: this store is closed, or its first connection is rejected, for example
+                because of a wrong key.
+            ConnectionError: the port is unreachable, or it rejects a later connection.
+        """
         check_not_forked()
         if self._is_closed:
             raise ConfigError(f"the connection to {self} was closed")

@@ -105,6 +105,11 @@ class TcpConnection:
         return connected
 
     def _run(self, dialer: Dialer) -> None:
+        """Connects, starts the sending thread, and receives messages until the connection ends.
+
+        The final state is "failed" if the connection never opened, and "broken" otherwise. The
+        call's `on_change` runs when the connection opens, and when it ends.
+        """
         sender = None
         dialed = None
         try:

@@ -73,7 +73,7 @@ class PeerQueries:
 
 
 class _Way(NamedTuple):
-    """A model from which to replay, and the bytes that lead from here to the run's newest one.
+    """A starting model, and the cost of reaching the run's newest model from it.
 
     Args:
         cost: the bytes to download.
@@ -218,6 +218,23 @@ class Downloader:
     def _find(
         self, after: int, local_round: int | None, must_find: bool
     ) -> StoreCoroutine[StoredCheckpoint | None]:
+        """Downloads and returns the checkpoint of the cheapest way to the run's newest model.
+
+        If there is no way, or only expensive ones, it asks the other machines for a new checkpoint,
+        and polls the store until that checkpoint appears.
+
+        Args:
+            after: only checkpoints of later rounds are considered.
+            local_round: the round of the worker's model; None if that model cannot be used.
+            must_find: whether to keep waiting if there is no way, and no machine has the model.
+
+        Returns:
+            The checkpoint. None if replaying from the worker's model is cheapest, or if nothing was
+            found and `must_find` is False.
+
+        Raises:
+            ModelLost: `must_find` is True, and the model has not become available in time.
+        """
         start_time = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         earliest: int | None = None

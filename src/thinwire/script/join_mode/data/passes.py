@@ -389,6 +389,11 @@ class LoaderPass(Iterator[Any]):
         return batch
 
     def _fetch(self, load_next: Callable[[], Any]) -> Any:
+        """Loads and returns the next batch, after updating the guess of whether this pass trains.
+
+        The evidence is what the script has done since the previous batch. Batches that torchdata
+        skips while it restores a stream, or that another loader's dataset reads, are not counted.
+        """
         data = self._data
         data.splitter.fetch_begins()
         if not (self._has_started or self._is_certain):
@@ -477,6 +482,13 @@ class LoaderPass(Iterator[Any]):
         return self._is_expected or not may_be_evaluation
 
     def _confirm_training(self) -> None:
+        """Marks this pass as a training pass, and commits to its sharding or its cut.
+
+        For a sharded pass, the samples that were yielded so far now count as trained.
+
+        Raises:
+            ConfigError: the loop indexes a cache by its batch count, which sharding would break.
+        """
         data = self._data
         role = self.role
         was_read_without_training = role.pass_trained.get(self._stack) is False
@@ -526,6 +538,11 @@ class LoaderPass(Iterator[Any]):
             )
 
     def _record_fetch(self, batch: Any) -> None:
+        """Updates the batch and sample counts for a batch that the script is about to receive.
+
+        In a training pass, it also records checksums of the first batches for comparison with the
+        other machines, and reports the end of the epoch at the last batch.
+        """
         data = self._data
         role = self.role
         activity = self._activity

@@ -346,6 +346,7 @@ class DataChecks:
         self._warn("same-batches", "twins", SAME_BATCHES, sorted([self._data.machine, rank]))
 
     def _compare_learning_rates(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        """Warns if machine `rank` has different learning rates than this one at the same step."""
         machine = self._data.machine
         previous = [
             self._previous_metadata.get(m, RoundMetadata()).script.rates for m in (machine, rank)

@@ -182,6 +182,14 @@ class OptimizerRegistry:
     def _find_first_members(
         self, optimizer: Optimizer, number: int, is_synchronous: bool
     ) -> list[int]:
+        """Announces an optimizer to the run, and returns the machines with which it begins.
+
+        Only a machine's first rank calls it. It may wait for machines that are still starting. The
+        result includes this machine, or is empty if the optimizer begins alone, without rounds.
+
+        Raises:
+            ConfigError: an elastic run trains something else.
+        """
         data = self.data
         channel = launcher_channel()
         assert channel is not None

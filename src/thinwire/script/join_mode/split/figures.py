@@ -188,6 +188,13 @@ class FigureWatch:
             watched.install()
 
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
+        """Records a finding if a use of a tensor looks like a metric of a partial batch.
+
+        Args:
+            name: the `Tensor` attribute that is being accessed.
+            tensor: the tensor on which it is accessed.
+            frame: the stack frame that accesses the attribute.
+        """
         if frame.f_code.co_name == "forward" or is_of_library(frame, COUNT_THEIR_SAMPLES):
             self._ignored.add(frame.f_code)
             return

@@ -190,6 +190,11 @@ class StepSplitter:
         return for_one_machine(cut.reason) if cut.reason and self._is_elastic else cut
 
     def _best_cut(self, role: LoaderRole, is_final: bool) -> Cut:
+        """Returns the cut that suits a loader, its training loop and the model; see `cut_for`.
+
+        The model is inspected only if batches would be cut into samples, since only then does it
+        matter whether a layer couples the samples of a batch.
+        """
         loop = Loop()
         if role.declared:
             loop = self.trainer
@@ -251,7 +256,7 @@ class StepSplitter:
 
     @property
     def needs_steady_rows(self) -> bool:
-        """Whether the model may carry a state that a whole batch between cut ones would not fit."""
+        """Whether the model may carry a hidden state, which an uncut batch would not fit."""
         return self._modules is not None and self._modules.is_recurrent
 
     def keep_batches(self, reason: str) -> None:

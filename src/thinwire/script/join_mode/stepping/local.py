@@ -181,6 +181,15 @@ class LocalStepping(Stepping):
     def _attach_newest(
         self, optimizer: Optimizer, number: int, models: list[Any], was_alone: bool = False
     ) -> StateInStore:
+        """Starts an optimizer's rounds in the run's newest phase, and returns their keeper.
+
+        Args:
+            optimizer: the optimizer, which is about to step.
+            number: the optimizer's number in the script.
+            models: the modules that hold the trained tensors. They are looked up again if the list
+                is empty, or if the phase trains other tensors than the optimizer does now.
+            was_alone: whether the optimizer has just taken steps without rounds.
+        """
         params = params_of(optimizer)
         rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)

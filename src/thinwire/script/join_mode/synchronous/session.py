@@ -229,6 +229,11 @@ class SyncSession:
         self._stepper = self._new_stepper(optimizer) if self._rank == 0 else None
 
     def _new_stepper(self, optimizer: Optimizer) -> Stepper:
+        """Creates this machine's `Stepper` from the options of `thinwire run`.
+
+        It also connects the stepper's timer to the splitter, which marks micro-batches and excludes
+        the waits for other machines. Only the first rank calls it.
+        """
         data = self._data
         machine = MachineOptions.of(command_options())
         setup = Setup(
@@ -478,6 +483,18 @@ class SyncSession:
         label: BatchLabel,
         marks: GradientMarks | None,
     ) -> None:
+        """Replaces an optimizer's gradients with their mean over the group's machines.
+
+        A void exchange is repeated until the other machines reach this batch, or until this machine
+        must drop the batch.
+
+        Args:
+            trained: the session's record of the optimizer.
+            optimizer: the optimizer, which has this machine's part of the gradient.
+            part: the total of the parts that this machine has computed for the exchange.
+            label: identifies the gradient's batch.
+            marks: see `average`.
+        """
         if part.fraction < 1 and marks is not None and marks.have_changed(optimizer):
             self._warn_of_change(trained)
         if part.fraction < 1 and self._size == 1 and not self.has_trained:

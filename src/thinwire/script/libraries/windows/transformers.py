@@ -99,6 +99,13 @@ class TrainerWindows:
         return True
 
     def _next_window(self, source: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `Trainer.get_batch_samples`, and first drops the batches of skipped steps.
+
+        Returns:
+            The window's micro-batches, and the token count that the loss divides by, or None. A
+            split window still lists the other machines' micro-batches, which `_step_if_own` skips.
+            Its token count is this machine's count, multiplied by `Window.scale`.
+        """
         # An epoch without any batch would end the training.
         if self.passes_epochs or not self._is_new_epoch:
             self._drop_skipped(source)
