@@ -21,13 +21,13 @@ WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
 
 gRPC listens on IPv4 and on IPv6 at either of them."""
 ELSEWHERE = ("192.0.2.1", "2001:db8::1")
-"""Addresses for documentation, which only serve to look up the default routes."""
+"""Addresses reserved for documentation, which are only used to look up the default routes."""
 PROVIDERS = (("PUBLIC_IPADDR", "VAST_TCP_PORT_"), ("RUNPOD_PUBLIC_IP", "RUNPOD_TCP_PORT_"))
-"""The variables of Vast and RunPod: the public address, and the prefix of a port's public one."""
+"""Vast's and RunPod's variables: the public address, and the name prefix for public ports."""
 INTERNAL_INTERFACES = ("docker", "br-", "virbr", "lxcbr", "lxdbr", "podman", "cni", "vmnet")
 """Bridges that lead only to this machine's own containers and virtual machines."""
 MAX_ADDRESSES = 5
-"""Each one lengthens the invitation."""
+"""The maximum number of addresses in an invitation. Each address makes it longer."""
 REMAP = "`thinwire invite --address HOST:PORT` prints an invitation with another address"
 
 
@@ -71,12 +71,12 @@ def _leads_outside(host: str) -> bool:
     ip = ip_of(host)
     if ip is None or ip.is_loopback:
         return False
-    # Two PCs on one cable have link-local addresses. Those of IPv6 need the caller's interface.
+    # Two PCs on one cable have link-local addresses. IPv6 ones also need the caller's interface.
     return ip.version == 4 or not ip.is_link_local
 
 
 def ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """Returns a host as an address; None if it is a name."""
+    """Parses a host as an IP address; returns None if it is a host name."""
     with suppress(ValueError):
         return ipaddress.ip_address(host.strip("[]"))
     return None
@@ -135,7 +135,7 @@ def why_unreachable(listen: Address, environment: Mapping[str, str] = os.environ
 
 
 def why_nobody_comes(listen: Address) -> str:
-    """Returns what to tell the user of a listener that stays alone; "" if it is on loopback."""
+    """Returns firewall advice for a listener that no machine has reached; "" on loopback."""
     ip = ip_of(listen.host)
     if listen.host == "localhost" or (ip is not None and ip.is_loopback):
         return ""

@@ -1,4 +1,4 @@
-"""Commands about a bucket: `thinwire bucket-status`, and what `thinwire doctor` says of one."""
+"""Commands for object stores: `thinwire bucket-status` and the `thinwire doctor` store check."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def bucket_status(
 
 
 def examine_bucket(where: str, json: Path | None) -> int:
-    """Prints what a store allows and how fast it is; returns 1 if no run can train there."""
+    """Prints a store's supported operations and speed; returns 1 if no run can use it, else 0."""
     from thinwire.base.store import open_store
     from thinwire.local_steps.store_rounds.examine import examine
 

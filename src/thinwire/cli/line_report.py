@@ -1,4 +1,4 @@
-"""What `thinwire doctor` prints about lines between machines, and the commands to start with."""
+"""Prints the link report of `thinwire doctor`, and the commands that start training."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from thinwire.base.units import format_rate, format_seconds
 from thinwire.errors import ConfigError
 
 PARAMS, STEP = 100_000_000, 0.5
-"""The doctor does not know your model, so it shows settings for this one: a small language model,
-and the seconds of a step on one GPU."""
+"""The parameter count of a small language model, and its step time in seconds on one GPU.
+
+The doctor does not know the user's model, so it shows settings for this one."""
 HARMFUL_LOSS = 0.002
-"""The share of lost packets from which on the report says what it costs."""
+"""The packet loss rate at and above which the report warns that TCP slows down."""
 
 
 def show_lines(found: dict[str, Any], number: int, address: str, port: int, ranks: int = 1) -> None:
-    """Prints what was found, how to start training on this machine, and what to expect.
+    """Prints the link test results, this machine's training command, and a time estimate.
 
     Args:
-        found: what `examined_lines` returned.
-        number: of this machine.
-        address: of machine 0, as the user wrote it.
-        port: where torchrun's processes meet.
-        ranks: processes of each machine.
+        found: the result of `examined_lines`.
+        number: this machine's number.
+        address: the address of machine 0, as the user wrote it.
+        port: torchrun's rendezvous port.
+        ranks: the number of processes per machine.
     """
     from rich.console import Console
     from rich.text import Text
@@ -47,7 +48,7 @@ def show_lines(found: dict[str, Any], number: int, address: str, port: int, rank
         rows.append(("names", unresolved(found)))
     console = Console(highlight=False)
     for label, text in rows:
-        # The terminal wraps these: a command in them can be copied in one piece.
+        # Let the terminal wrap the rows, so that a command in them can be copied in one piece.
         console.print(Text.assemble((f"{label:12}", "dim"), text), soft_wrap=True)
     if found["ok"]:
         own = machines[number]
@@ -64,7 +65,7 @@ def _print_code(console: Any, code: str) -> None:
 
 
 def speed(line: dict[str, Any]) -> str:
-    """Returns the speed of a line in words.
+    """Describes a link's speed and round-trip time.
 
     Example:
         >>> speed({"machine": 1, "round_trip_ms": 20.14, "to": 1e8, "from": 9.8e7})
@@ -78,7 +79,7 @@ def speed(line: dict[str, Any]) -> str:
 
 
 def loss(line: dict[str, Any]) -> str:
-    """Returns how many packets a line loses, in words.
+    """Describes a link's packet loss.
 
     Example:
         >>> loss({"machine": 1, "loss": [0.0, 0.0], "counted": [2000, 2000]})
@@ -100,7 +101,7 @@ def loss(line: dict[str, Any]) -> str:
 
 
 def unresolved(found: dict[str, Any]) -> str:
-    """Returns which machines do not know the first one's name, and what follows from that."""
+    """Returns advice for the machines that cannot resolve the first machine's host name."""
     first, numbers = found["machines"][0], found["unresolved"]
     others = f"machine{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
     return (
@@ -111,7 +112,7 @@ def unresolved(found: dict[str, Any]) -> str:
 
 
 def notes(own: dict[str, Any]) -> list[str]:
-    """Returns why a machine's command sets its variables, and what else that machine needs."""
+    """Returns notes on the environment variables in a machine's command, and on other setup."""
     if not own["interface"]:
         return []
     found = []
@@ -159,11 +160,11 @@ def command(found: dict[str, Any], number: int, address: str, port: int, ranks: 
 
 
 def outlook(found: dict[str, Any], ranks: int = 1) -> tuple[str, str]:
-    """Returns what the slowest line means for a typical model, and the plan's command.
+    """Returns a typical model's transfer times on the slowest link, and a `thinwire plan` command.
 
     Args:
-        found: what `examined_lines` returned.
-        ranks: processes of each machine, which hold a replica together and share its line.
+        found: the result of `examined_lines`.
+        ranks: the number of processes per machine. They hold one replica and share the link.
     """
     from thinwire import kernels
     from thinwire.base.link import Link
@@ -173,8 +174,8 @@ def outlook(found: dict[str, Any], ranks: int = 1) -> tuple[str, str]:
     latency = max(line["round_trip_ms"] for line in found["lines"]) / 2000
     workers = min(len(found["machines"]), MOST_WORKERS)
     job = Job(PARAMS, STEP, workers, Link(bandwidth, latency), shards=ranks)
-    # Plain averaging and the default: to compare all is the work of `thinwire plan`. The
-    # fast kernels may have to be compiled first, which takes a minute.
+    # Estimate only plain averaging and the default; `thinwire plan` compares all methods. Use the
+    # reference kernels, since the fast ones may have to be compiled first, which takes a minute.
     plain, *others = options()
     default = next(option for option in others if option.name == DEFAULT)
     with kernels.use("reference"):
@@ -194,7 +195,7 @@ def outlook(found: dict[str, Any], ranks: int = 1) -> tuple[str, str]:
 
 
 def option(quantity: str) -> str:
-    """Returns a rate or a time as `thinwire plan` takes it.
+    """Converts a formatted rate or duration to an option value for `thinwire plan`.
 
     Example:
         >>> option("1.82 Gbit/s"), option("15.8 us")
@@ -204,10 +205,10 @@ def option(quantity: str) -> str:
 
 
 def check_options(address: str | None, number: int | None, launched: bool) -> None:
-    """Refuses a half of the options that name another machine.
+    """Checks that `--master-addr` and `--node-rank` are given together, and not under torchrun.
 
     Raises:
-        ConfigError: one of them is missing, or torchrun has set both.
+        ConfigError: only one of the options is given, or either is given under torchrun.
     """
     if launched and (address is not None or number is not None):
         raise ConfigError(

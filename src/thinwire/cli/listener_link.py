@@ -1,4 +1,4 @@
-"""What `thinwire doctor HOST:PORT` says: the speed of this machine's link to a listener."""
+"""`thinwire doctor HOST:PORT` measures the speed of this machine's link to a listener."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from thinwire.errors import ConfigError
 from thinwire.transport.listener import open_place
 
 SIZES = tuple(MAX_PROBE // PROBE_GROWTH**n for n in range(5, -1, -1))
-"""The bytes of the probe's objects, from 16 kB on."""
+"""The sizes of the probe objects in bytes, starting at 16 kB."""
 SECONDS = 2.0
-"""It ends after a transfer that has taken so long."""
+"""The probe ends once a transfer takes this many seconds longer than the previous one."""
 
 
 def examine_listener(place: str, key: Path | None, json: Path | None) -> None:
-    """Prints the round trip and the speed in each direction, and how to plan with them.
+    """Prints the round-trip time, the speed in each direction, and a `thinwire plan` command.
 
     Raises:
         ConfigError: the key is missing or wrong, or no listener answers there.
@@ -40,7 +40,7 @@ def examine_listener(place: str, key: Path | None, json: Path | None) -> None:
         probe_link(f"{folder}/probe", SIZES, os.urandom, driver.store.connections, SECONDS)
     )
     store.remove([f"{folder}/"])
-    # As a provider states it, and as `thinwire plan` takes it: with the headers of packets.
+    # Include packet headers, as providers' stated rates and `thinwire plan` do.
     up, down = (8 * (1 + HEADERS) / each if each else None for each in (link.up, link.down))
     if json is not None:
         found = {"where": place, "round_trip_ms": 1e3 * link.trip, "up": up, "down": down}

@@ -26,7 +26,7 @@ HINT = 30.0
 MAX_LINE_LENGTH = 1 << 20
 """The maximum length of a received line."""
 TESTING = 90.0
-"""Seconds to wait for another machine to finish a test. Each test has its own, shorter timeout."""
+"""Seconds to wait for another machine to finish a test. The tests have shorter timeouts."""
 DEAD_LINK_SECONDS = 25
 """Seconds without even a TCP acknowledgement after which a connection counts as dead."""
 SEGMENT = 256

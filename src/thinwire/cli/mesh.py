@@ -1,4 +1,7 @@
-"""The mesh of a job: which ranks would be a site, whether they reach each other, and its lines."""
+"""Finds a job's device mesh, and tests its ranks' connectivity and the links between machines.
+
+A *site* is a set of ranks that hold one replica of the model together.
+"""
 
 from __future__ import annotations
 
@@ -22,26 +25,26 @@ if TYPE_CHECKING:
 
 SITES, GPUS = "sites", "gpus"
 PATIENCE = timedelta(seconds=30)
-"""How long ranks wait for each other in a sum."""
+"""The timeout for the test all-reduce."""
 COMING = 60.0
 """Seconds for all ranks to start: torch may take long to load."""
 TESTING = 120.0
-"""Seconds for another rank to finish its part of the tests, each of which has its own limit."""
+"""Seconds to wait for another rank to finish its tests. Every test also has a timeout."""
 GLANCE = 0.02
-"""Seconds between two looks for what other ranks write."""
+"""Seconds between polls of the store for other ranks' values."""
 PART = 256
-"""Characters that go to the store at a time: it must work on a line that drops full packets."""
+"""Characters per write to the store, which must work on a link that drops full-sized packets."""
 TURNS = 5
-"""Sums of one number that are timed, after one that connects."""
+"""The number of timed one-element all-reduces, after an untimed one that connects the ranks."""
 
 
 def mesh_code(sites: int, gpus: int, device: str = "cuda") -> list[str]:
-    r"""Returns the lines that make a mesh and shard a model inside its sites.
+    r"""Returns the lines of code that create a mesh and shard a model within each site.
 
     Args:
-        sites: how many.
-        gpus: ranks of each.
-        device: of the model.
+        sites: the number of sites.
+        gpus: the number of ranks per site.
+        device: the model's device type.
 
     Example:
         >>> print(*mesh_code(16, 8), sep="\n")
@@ -56,12 +59,12 @@ def mesh_code(sites: int, gpus: int, device: str = "cuda") -> list[str]:
 
 
 def group_code(shards: int) -> str:
-    """Returns the argument that has `LocalSGD` run its rounds across sites; none for one rank."""
+    """Returns the `group=` argument that runs `LocalSGD` across sites; "" for one-rank sites."""
     return "" if shards == 1 else f'group=mesh["{SITES}"], '
 
 
 def of_ranks(shards: int) -> str:
-    """Returns what follows "workers" where each of them is several ranks.
+    """Returns the suffix " of N ranks" for the word "workers"; "" if a worker is a single rank.
 
     Example:
         >>> of_ranks(8), of_ranks(1)
@@ -72,13 +75,13 @@ def of_ranks(shards: int) -> str:
 
 @dataclass(frozen=True)
 class Mesh:
-    """How the ranks of a job would be laid out.
+    """The proposed layout of a job's ranks.
 
     Args:
-        machines: ranks on each, in the order of the first of them.
-        sites: of the mesh.
-        gpus: ranks of each site.
-        device: of the model.
+        machines: the number of ranks on each machine, ordered by the machines' first ranks.
+        sites: the number of sites in the mesh.
+        gpus: the number of ranks per site.
+        device: the model's device type.
     """
 
     machines: tuple[int, ...]
@@ -87,7 +90,7 @@ class Mesh:
     device: str
 
     def describe(self) -> str:
-        """Returns the ranks, and which of them would be a site, in a sentence.
+        """Describes in one sentence how the ranks would be grouped into sites.
 
         Example:
             >>> Mesh((8, 8), 2, 8, "cuda").describe()
@@ -104,20 +107,22 @@ class Mesh:
         return f"{text}; each machine is a site of {self.gpus} ranks"
 
     def code(self) -> list[str]:
-        """Returns the lines to write."""
+        """Returns the lines of code that set up this mesh and its optimizer."""
         mesh = [] if self.gpus == 1 else mesh_code(self.sites, self.gpus, self.device)
         method = f'{group_code(self.gpus)}**tw.isoloco(H="auto")'
         return [*mesh, f"optimizer = tw.LocalSGD(model, optimizer, {method})"]
 
 
 def mesh_of(places: Sequence[tuple[str, int]]) -> Mesh:
-    """Returns the mesh of these ranks: a machine is a site, and one machine alone is made two.
+    """Returns a mesh with one site per machine. A single machine is split into several sites.
+
+    A single machine gets two sites if it has an even number of ranks, and else one site per rank.
 
     Args:
-        places: of each rank, in order: its machine's name, and the devices that it sees there.
+        places: the machine name and the number of visible devices of each rank, in rank order.
 
     Raises:
-        ConfigError: machines have different numbers of ranks, or others between their own.
+        ConfigError: machines have different numbers of ranks, or their ranks are not consecutive.
 
     Example:
         >>> mesh_of([("a", 0), ("a", 0), ("b", 0), ("b", 0)])
@@ -144,17 +149,18 @@ def launched() -> bool:
 
 
 def examined_mesh() -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """Returns the mesh of this job, and the lines between its machines; all ranks must come.
+    """Tests this job's mesh and the links between its machines. All ranks must call it.
 
-    They find each other by the launcher's store.
+    The ranks find each other through the launcher's store.
 
     Returns:
-        The mesh and how its ranks reach each other, on rank 0; elsewhere None. And what
-        `examined_lines` returns, on the first rank of each machine where there are several.
+        Two reports. The first describes the mesh and its connectivity, and is None except on rank
+        0. The second is the result of `examined_lines`, and is None except on the first rank of
+        each machine of a multi-machine job.
 
     Raises:
         ConfigError: the name of the first machine does not resolve, or no route leads there.
-        TransportError: not all ranks came, or one ended.
+        TransportError: a rank did not connect, or has exited.
     """
     native.require_posix("`thinwire doctor` under torchrun", "run it without torchrun")
     from torch.distributed.distributed_c10d import PrefixStore
@@ -223,7 +229,7 @@ def _examined(
 
 
 def _lines(store: Store, rank: int, names: Sequence[str]) -> dict[str, Any] | None:
-    """Returns the lines between machines, which the first rank of each tests; None for one."""
+    """Tests the links between machines from each machine's first rank; None for one machine."""
     firsts = [names.index(name) for name in dict.fromkeys(names)]
     if len(firsts) == 1:
         return None
@@ -242,20 +248,20 @@ def _lines(store: Store, rank: int, names: Sequence[str]) -> dict[str, Any] | No
 def _gathered(
     store: Store, name: str, rank: int, ranks: Sequence[int], own: Any, patience: float = TESTING
 ) -> list[Any]:
-    """Returns what each of these ranks writes under that name, in their order.
+    """All-gathers one JSON value per rank through the store, in the order of `ranks`.
 
     Raises:
-        TransportError: one of them does not come; it is named.
+        TransportError: a rank does not send its value in time. The message names the rank.
     """
     text = json.dumps(own)
     parts = [text[at : at + PART] for at in range(0, len(text), PART)]
     for n, part in enumerate(parts):
         store.set(f"{name}/{rank}/{n}", part)
-        store.check([f"{name}/{rank}/{n}"])  # It waits, so that TCP cannot join two parts.
+        store.check([f"{name}/{rank}/{n}"])  # Blocks, so that TCP cannot merge two parts.
     store.set(f"{name}/{rank}", str(len(parts)))
     until = time.monotonic() + patience
     for each in ranks:
-        # A blocking wait would end in an error of torch's that names a key and no rank.
+        # Poll, since torch's timeout error for a blocking wait names a key but not the rank.
         while not store.check([f"{name}/{each}"]):
             if time.monotonic() > until:
                 raise TransportError(
@@ -274,7 +280,7 @@ def _gathered(
 def _reach(
     store: Store, name: str, rank: int, size: int, address: str | None = None
 ) -> dict[str, Any]:
-    """Returns how long ranks take to sum a number, or why they cannot: each talks to each."""
+    """Times a one-element all-reduce in a fully connected group, or reports why it failed."""
     import torch
     from torch.distributed.distributed_c10d import PrefixStore, ProcessGroupGloo
 

@@ -1,4 +1,4 @@
-"""What every command writes: sentences, one JSON shape, progress on standard error."""
+"""Output helpers for all commands: messages, the JSON format, and progress on standard error."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ from thinwire.version import __version__
 
 
 def echo(text: str, err: bool = False) -> None:
-    """Prints a sentence, which may hold names that users chose, as one line.
+    """Prints a message as one line, even if it contains user-chosen names.
 
     Args:
-        text: the sentence.
-        err: whether it goes to standard error.
+        text: the message.
+        err: whether to print to standard error.
     """
     typer.echo(one_line(text), err=err)
 
 
 def document(command: str, seed: int | None, results: list[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the one shape that every `--json` writes.
+    """Returns a command's results in the format that all `--json` options share.
 
     Args:
         command: the subcommand's name.
-        seed: of the run; None where nothing is drawn.
-        results: one plain record each.
+        seed: the run's seed; None if the command uses no random numbers.
+        results: one plain record per result.
     """
     return {
         "thinwire": __version__,
@@ -58,15 +58,15 @@ def document(command: str, seed: int | None, results: list[dict[str, Any]]) -> d
 
 
 def write_json(file: Path, data: dict[str, Any]) -> None:
-    """Writes a JSON file whole or not at all."""
+    """Writes a JSON file atomically."""
     write_atomically(file, (json.dumps(data, indent=2) + "\n").encode())
 
 
 def check_picture(file: Path | None) -> None:
-    """Refuses a picture's file before the work, where it could not be written or is no PNG.
+    """Checks a picture's output path before any work is done.
 
     Raises:
-        ConfigError: so it is.
+        ConfigError: the file cannot be written, or its suffix is not .png.
     """
     check_writable(file)
     if file is not None and file.suffix.lower() != ".png":
@@ -87,7 +87,7 @@ def logged(
 
 
 class Bars:
-    """Draws one bar a task on a terminal; elsewhere prints one plain line as each task ends."""
+    """Shows one progress bar per task on a terminal; otherwise prints a line as each task ends."""
 
     def __init__(self, console: Console, progress: Progress | None) -> None:
         self._console, self._progress = console, progress
@@ -95,7 +95,7 @@ class Bars:
         self._done: dict[str, int] = {}
 
     def add(self, name: str, total: int) -> None:
-        """Announces a task of so many steps; a total of 0 is a task of unknown length."""
+        """Adds a task with `total` steps. A total of 0 means that the length is unknown."""
         task = None
         if self._progress is not None:
             task = self._progress.add_task(for_rich(name), total=total or None, note="")
@@ -138,17 +138,17 @@ def bars() -> Iterator[Bars]:
 
 
 LINES = 10
-"""Lines a run writes where there is no terminal."""
+"""The number of progress lines that a run prints if there is no terminal."""
 
 
 class RunProgress:
-    """One run on a `Board`.
+    """The progress display of one run on a `Board`.
 
     Args:
-        name: of the run.
-        steps: local steps it will take.
-        console: where to print a line now and then, if there is no bar.
-        bar: what draws it on a terminal.
+        name: the run's name.
+        steps: the total number of local steps.
+        console: the console for periodic progress lines, if there is no bar.
+        bar: the progress bars on a terminal, or None.
     """
 
     def __init__(self, name: str, steps: int, console: Console, bar: Progress | None) -> None:
@@ -161,12 +161,12 @@ class RunProgress:
         self._line = 0
 
     def update(self, step: int, round: int, loss: float, link: int, ddp: int) -> None:
-        """Shows where the run stands.
+        """Shows the run's current progress.
 
         Args:
-            step: local steps done.
-            round: rounds done.
-            loss: the newest.
+            step: the number of completed local steps.
+            round: the number of completed rounds.
+            loss: the latest loss.
             link: bytes on one worker's link so far, as `Stats.link` counts them.
             ddp: bytes that DDP would have put on that link; 0 if unknown.
         """
@@ -190,19 +190,19 @@ class RunProgress:
             )
 
     def end(self) -> None:
-        """Takes the run's bar away: it is done."""
+        """Removes the bar of a finished run."""
         if self._bar is not None and self._task is not None:
             self._bar.remove_task(self._task)
 
 
 class Board:
-    """Shows the progress of runs: bars on a terminal, elsewhere a line now and then."""
+    """Shows the progress of runs: as bars on a terminal, otherwise as periodic lines."""
 
     def __init__(self, console: Console, bar: Progress | None) -> None:
         self._console, self._bar = console, bar
 
     def add(self, name: str, steps: int) -> RunProgress:
-        """Returns the progress display of a run of so many steps."""
+        """Adds a run with `steps` local steps, and returns its progress display."""
         return RunProgress(name, steps, self._console, self._bar)
 
     def echo(self, text: str) -> None:

@@ -32,16 +32,17 @@ ROUND_LAG = 10
 
 @dataclass(frozen=True)
 class Overview:
-    """A run at one moment.
+    """The status of a run at one moment.
 
     Args:
-        place: where it is kept.
-        machines: how many it has.
-        heartbeats: those of the machines that were started.
-        ages: for each of these, the seconds since its last heartbeat.
-        is_done: whether a machine has finished it.
-        store_error: why its store takes no writes; "" if nothing says so.
-        is_elastic: whether it needs no more than one machine; `machines` were in it so far.
+        place: the location of the run's store.
+        machines: the number of machines in the run.
+        heartbeats: the latest heartbeat of each machine that was started.
+        ages: the seconds since each started machine's last heartbeat.
+        is_done: whether a machine has finished the run.
+        store_error: the reason why writes to the store fail; "" if no failure is known.
+        is_elastic: whether the run needs only one machine. `machines` then counts the machines
+            that have joined so far.
     """
 
     place: str
@@ -54,7 +55,7 @@ class Overview:
 
     @property
     def heads(self) -> tuple[str, ...]:
-        """The titles of its table's columns. With split steps, a share says more than a yes."""
+        """The table's column titles. With split steps, "share" replaces the yes/no "counts"."""
         return tuple("share" if each == "counts" and self._is_split else each for each in HEADS)
 
     @property
@@ -62,14 +63,14 @@ class Overview:
         return any(heartbeat.shares for heartbeat in self.heartbeats.values())
 
     def share_of(self, machine: int) -> float | None:
-        """Returns the fraction of each step that a machine computes; None unless they are split."""
+        """Returns the fraction of each step that a machine computes; None if steps aren't split."""
         if not self._is_split:
             return None
         is_in_run = self.counts(machine) or self.state_of(machine) == "finished"
         return (self.heartbeats[machine].share or 0.0) if is_in_run else 0.0
 
     def state_of(self, machine: int) -> str:
-        """Returns what a machine is doing."""
+        """Returns a machine's state, such as "training", "hung" or "not started"."""
         if (heartbeat := self.heartbeats.get(machine)) is None:
             return "not started"
         return "hung" if heartbeat.state == "training" and heartbeat.is_hung else heartbeat.state
@@ -86,7 +87,7 @@ class Overview:
         return all(own.since_round <= each.since_round + ROUND_LAG for each in ahead)
 
     def exchange_of(self, machine: int) -> ExchangeStatus | None:
-        """Returns how a machine exchanges gradients; None unless it does so just now."""
+        """Returns the status of a machine's gradient exchange; None if it is not exchanging any."""
         from thinwire.coordination.machine.channel import ExchangeStatus
 
         if self.state_of(machine) != "training" or not self.heartbeats[machine].exchange:
@@ -94,7 +95,7 @@ class Overview:
         return ExchangeStatus(*self.heartbeats[machine].exchange)
 
     def since_step(self, machine: int) -> float | None:
-        """Returns the seconds since a machine's last step; None if this start has taken none."""
+        """Returns the seconds since a machine's last step; None if it took none since starting."""
         heartbeat = self.heartbeats.get(machine)
         if heartbeat is None or heartbeat.since_step < 0:
             return None
@@ -102,7 +103,7 @@ class Overview:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it is done, was stopped on request, or has all its machines at work."""
+        """Whether the run is done, was stopped on request, or has all its machines working."""
         from thinwire.cli.join.heartbeat import BY_REQUEST
 
         at_work = {"starting", "training", "finished"}
@@ -116,14 +117,14 @@ class Overview:
 
     @property
     def left_out(self) -> float:
-        """The share of the data so far that no machine has trained on."""
+        """The fraction of the data so far that no machine has trained on."""
         # Each machine counts from its own start, so the one that has seen the most steps decides.
         counts = ((each.step - each.first_step, each.left_out) for each in self.heartbeats.values())
         return max(counts, default=(0, 0.0))[1]
 
     @property
     def state(self) -> str:
-        """What the run is doing: that of its most active machine."""
+        """The run's state, which is the state of its most active machine."""
         states = set(map(self.state_of, self.heartbeats))
         active = next((s for s in ("training", "starting", "stopping") if s in states), None)
         if active or self.is_done:
@@ -134,7 +135,7 @@ class Overview:
 
     @property
     def front(self) -> Heartbeat | None:
-        """The heartbeat of the most advanced machine, among those that train if any does."""
+        """The heartbeat of the most advanced machine, preferring machines that are training."""
         heartbeats = self.heartbeats.values()
         return max(heartbeats, key=lambda r: (r.state == "training", r.step), default=None)
 
@@ -162,7 +163,7 @@ class Overview:
         if front.steps and not self.is_done:
             text += f" of {front.steps:,} ({min(1.0, front.step / front.steps):.0%})"
         newest = max(heartbeat.round for heartbeat in self.heartbeats.values())
-        if newest or not self._is_split:  # Synchronous steps have none.
+        if newest or not self._is_split:  # Synchronous steps have no rounds.
             text += f", round {newest:,}"
         if (left := self.seconds_left) is not None and left < 1e9:
             end = time.strftime("%a %H:%M" if left > 43200 else "%H:%M", _local(left))
@@ -172,7 +173,7 @@ class Overview:
         return text
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Returns the cells of `heads` for each machine."""
+        """Returns one table row per machine, with a cell for each column in `heads`."""
         rows = []
         for machine in range(self.machines):
             if (heartbeat := self.heartbeats.get(machine)) is None:
@@ -194,7 +195,7 @@ class Overview:
         return rows
 
     def remarks(self) -> Iterator[str]:
-        """Yields what the table does not show: reasons, errors, and losses that stand out."""
+        """Yields the notes below the table, such as stop reasons, errors and outlier losses."""
         from thinwire.cli.join.heartbeat import find_outliers, format_outlier_warning
 
         if exchange := next(filter(None, map(self.exchange_of, self.heartbeats)), None):
@@ -235,7 +236,7 @@ class Overview:
         yield from self.remarks()
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the status as plain data; null stands for what is not known."""
+        """Returns the status as plain data, with null for unknown values."""
         from thinwire.cli.join.heartbeat import Heartbeat, find_outliers
 
         front, far, machines = self.front or Heartbeat(), find_outliers(self.heartbeats), []
@@ -306,7 +307,7 @@ def _local(seconds_from_now: float) -> time.struct_time:
 
 
 def overview(registry: Registry, is_first: bool = True) -> Overview:
-    """Returns the state of a run. The first call watches who is alive: clocks may be wrong."""
+    """Returns a run's status. The first call waits for heartbeats, since clocks may be wrong."""
     from dataclasses import replace
 
     from thinwire.cli.join.heartbeat import ENDED

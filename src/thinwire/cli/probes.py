@@ -1,7 +1,8 @@
-"""Measures one direction of a line: whether it connects, its MTU, round trip, speed and loss.
+"""Measures one direction of a link: connectivity, MTU, round-trip time, speed and packet loss.
 
-Plain sockets, no torch. The caller sends and a `Listener` answers. All but the count of lost
-packets uses TCP, as training does, so a line that drops ICMP or UDP is judged rightly.
+This module uses plain sockets and no torch. The caller sends and a `Listener` answers. All tests
+except the packet loss count use TCP, as training does, so they are also correct on a link that
+drops ICMP or UDP.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ from thinwire.base.platforms import linux, native
 from thinwire.errors import ConfigError
 
 CONNECT = 10.0
-"""Seconds for a connection between two machines, enough to repeat several lost packets."""
+"""The connect timeout in seconds, which is long enough to retransmit several lost packets."""
 SILENT = 20.0
-"""Seconds without a byte after which a test connection is given up."""
+"""Seconds without any data after which a test connection times out."""
 TRIPS = 15
-"""Round trips of one byte; their median is shown."""
+"""The number of one-byte round trips to time. Their median is reported."""
 SECONDS = 1.0
-"""For which each direction is measured, and `TRIPS_MORE` round trips more: TCP starts slowly."""
+"""Seconds per speed test. `TRIPS_MORE` round trips are added to allow for TCP's slow start."""
 TRIPS_MORE = 10
 LONGEST = 10.0
-"""Seconds for the round trips, and for the speed, however long the line is."""
+"""The time limit in seconds for the round trips and for the speed test, whatever the latency."""
 MOST_BYTES = 60_000_000
-"""That the test of speed sends in one direction."""
+"""The maximum number of bytes that the speed test sends in one direction."""
 PIECE = 1 << 18
 DATAGRAMS, FEWEST_DATAGRAMS, BURST = 2000, 200, 10
-"""Packets by which loss is counted: on most lines, on the slowest, and sent at once."""
+"""The number of packets in the loss test: on most links, on the slowest links, and per burst."""
 SIZES = 16
-"""Sizes of packets that are tried at once, each on connections of its own."""
+"""The number of packet sizes that are tried at once, on separate connections."""
 
 _ECHO, _PACKET, _SPEED, _COUNT = b"?", b"p", b"s", b"n"
 _LENGTH, _NUMBER = struct.Struct("!H"), struct.Struct("!d")
@@ -50,12 +51,12 @@ _SMALLEST = 1 + _LENGTH.size
 
 @dataclass(frozen=True)
 class Target:
-    """Where a machine's `Listener` answers.
+    """The address, port and key of a machine's `Listener`.
 
     Args:
-        address: of the machine.
-        port: for TCP and for UDP.
-        key: what a caller must send first, so that no stranger disturbs a test.
+        address: the machine's address.
+        port: the port for both TCP and UDP.
+        key: the token that a caller must send first, so that unrelated traffic disturbs no test.
     """
 
     address: str
@@ -65,14 +66,14 @@ class Target:
 
 @dataclass(frozen=True)
 class Measured:
-    """One direction of a line.
+    """The measurements of one direction of a link.
 
     Args:
-        round_trip_ms: the median.
+        round_trip_ms: the median round-trip time.
         rate: bits per second, headers included.
-        loss: the share of packets that did not arrive; None where it cannot be counted.
-        counted: the UDP packets that were sent to find it. 0 if the line carries none: `loss` is
-            then the share that TCP sent again, which includes what a full queue dropped.
+        loss: the fraction of packets that did not arrive; None if it cannot be counted.
+        counted: the number of UDP packets sent to measure the loss; 0 if the link carries no UDP.
+            `loss` is then the fraction that TCP retransmitted, including drops from a full queue.
     """
 
     round_trip_ms: float
@@ -85,10 +86,10 @@ class Listener(threading.Thread):
     """Answers the other machines' tests at an address while a `with` statement runs.
 
     Args:
-        address: of this machine; the system chooses the port, as it does for Gloo.
+        address: this machine's address. The system chooses the port, as it does for Gloo.
 
     Attributes:
-        target: what the others need to call it.
+        target: the `Target` with which other machines connect to this listener.
 
     Raises:
         ConfigError: no program can listen at that address.
@@ -105,7 +106,7 @@ class Listener(threading.Thread):
             ) from error
         self.target = Target(address, self._socket.getsockname()[1], os.urandom(8).hex())
         self._datagrams = socket.socket(family_of(address), socket.SOCK_DGRAM)
-        with contextlib.suppress(OSError):  # Then none is counted, as behind a firewall.
+        with contextlib.suppress(OSError):  # Then no UDP is counted, as behind a firewall.
             self._datagrams.bind((address, self.target.port))
         self._over, self._received = False, 0
 
@@ -144,7 +145,7 @@ class Listener(threading.Thread):
             _receive_at_full_speed(connection)
 
     def _arrived(self) -> int:
-        """Returns the UDP packets so far. Those that this process was too slow for are not lost."""
+        """Returns how many UDP packets have arrived, including any that overflowed the buffer."""
         return self._received + linux.dropped_datagrams(self._datagrams)
 
 
@@ -157,7 +158,7 @@ def reason(error: OSError) -> str:
 
 
 def failure_to_reach(target: Target) -> str | None:
-    """Returns why this machine cannot connect to another, or None where it can."""
+    """Returns why this machine cannot connect to the target, or None if it can."""
     try:
         _called(target).close()
     except OSError as error:
@@ -166,16 +167,16 @@ def failure_to_reach(target: Target) -> str | None:
 
 
 def packet_sizes(target: Target) -> tuple[int, int]:
-    """Returns the bytes of the largest IP packet that arrives, and of the largest that TCP sends.
+    """Returns the sizes in bytes of the largest IP packets that arrive and that TCP sends.
 
-    They are equal on a sound line, also where a router reports its lower MTU and TCP obeys.
+    The two are equal on a healthy link, even if a router reports a lower MTU and TCP adapts to it.
 
     Raises:
-        OSError: the line has stopped.
+        OSError: the link has stopped responding.
     """
     with _called(target) as connection:
         full, headers = _segment(connection), _headers(connection)
-        # Time for TCP to send a packet several times, so that chance loss is not taken for a limit.
+        # Let TCP retransmit several times, so that random loss is not mistaken for a size limit.
         arrives = partial(_arrives, target, 1.5 + 4 * min(_trip(connection) for _ in range(2)))
     if arrives(full):
         return full + headers, full + headers
@@ -187,7 +188,7 @@ def packet_sizes(target: Target) -> tuple[int, int]:
                 raise TimeoutError
             return max((n for n, answer in zip(sizes, answers, strict=True) if answer), default=0)
 
-        low, high = _SMALLEST, full + 1  # The first passes, the second does not.
+        low, high = _SMALLEST, full + 1  # Packets of size `low` pass, and of size `high` do not.
         while low < full:
             if high - low > 1:
                 sizes = range(high - 1, low, -((high - low) // SIZES + 1))
@@ -199,12 +200,12 @@ def packet_sizes(target: Target) -> tuple[int, int]:
                 break
             if not found:
                 raise TimeoutError
-            low, high = high, full + 1  # That size had only been unlucky.
+            low, high = high, full + 1  # That size had only failed because of random loss.
     return low + headers, full + headers
 
 
 def _arrives(target: Target, wait: float, size: int) -> bool | None:
-    """Returns whether one packet with so many bytes of data arrives; None if nothing does."""
+    """Returns whether a packet with `size` bytes of data arrives; None if connecting fails."""
     try:
         connection = _called(target)
     except OSError:
@@ -217,10 +218,10 @@ def _arrives(target: Target, wait: float, size: int) -> bool | None:
 
 
 def measured(target: Target) -> Measured:
-    """Measures the line from this machine to another, for a few seconds.
+    """Measures the link from this machine to the target, which takes a few seconds.
 
     Raises:
-        OSError: the line has stopped.
+        OSError: the link has stopped responding.
     """
     with _called(target) as connection:
         trips: list[float] = []
@@ -236,7 +237,7 @@ def measured(target: Target) -> Measured:
 
 
 def _send_at_full_speed(connection: socket.socket, seconds: float) -> float:
-    """Sends until the receiver answers with the rate that it has seen, and returns that."""
+    """Sends data until the receiver reports its measured rate, and returns that rate in bit/s."""
     connection.sendall(_SPEED + _NUMBER.pack(seconds))
     piece, left = memoryview(bytes(PIECE)), MOST_BYTES
     while True:
@@ -264,12 +265,12 @@ def _receive_at_full_speed(connection: socket.socket) -> None:
 
 
 def rate_of(marks: Sequence[tuple[float, int]]) -> float:
-    """Returns bits per second on the wire, headers included, in the second half of the time.
+    """Returns the bits per second on the wire, including headers, in a transfer's second half.
 
-    The first half is left out: TCP starts slowly, and what lies in buffers comes at once.
+    The first half is ignored, because TCP starts slowly and buffered data arrives in a burst.
 
     Args:
-        marks: seconds, and how many bytes had come by then.
+        marks: pairs of a time in seconds and the total bytes received by then.
 
     Example:
         >>> round(rate_of([(0.0, 0), (1.0, 9_000), (2.0, 1_457_000)]))
@@ -285,7 +286,7 @@ def rate_of(marks: Sequence[tuple[float, int]]) -> float:
 def _count_datagrams(target: Target, rate: float) -> tuple[int, int]:
     """Returns how many UDP packets were sent in a second, and how many of them arrived.
 
-    They take half of the line's rate at most, so that they overflow no queue themselves.
+    The packets use at most half of the link's rate, so that they do not overflow a queue.
     """
     budget = int(rate / 8 / 2 * SECONDS)
     count = min(DATAGRAMS, max(FEWEST_DATAGRAMS, budget // (PACKET + len(target.key))))
@@ -305,7 +306,7 @@ def _count_datagrams(target: Target, rate: float) -> tuple[int, int]:
                 datagrams.sendto(packet, (target.address, target.port))
             if n % BURST == 0:
                 time.sleep(SECONDS * BURST / count)
-        # A packet may be overtaken by the question, or not be read yet.
+        # A packet may arrive after the count request, or may not have been read yet.
         now, earlier = arrived(), None
         while now != earlier and now - before < count:
             time.sleep(0.2)
@@ -319,7 +320,7 @@ def _called(target: Target) -> socket.socket:
         connection = socket.create_connection((target.address, target.port), CONNECT)
         unless_answered.enter_context(connection)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # What is unsent when a test ends must not disturb the next one.
+        # Discard unsent data when a test ends, so that it cannot disturb the next test.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, native.NO_LINGER)
         connection.sendall(target.key.encode())
         _trip(connection)
@@ -343,7 +344,7 @@ def _segment(connection: socket.socket) -> int:
 
 
 def _tcp_info(connection: socket.socket) -> bytes:
-    """Returns Linux's `struct tcp_info`; nothing on other systems."""
+    """Returns Linux's `struct tcp_info`; empty bytes on other systems."""
     with contextlib.suppress(OSError):
         return linux.tcp_info(connection, 160)
     return b""
@@ -357,7 +358,7 @@ def _headers(connection: socket.socket) -> int:
 
 
 def _resent(connection: socket.socket) -> float | None:
-    """Returns the share of its packets that TCP has sent again, where the system says so."""
+    """Returns the fraction of packets that TCP retransmitted; None if the system cannot tell."""
     with contextlib.suppress(struct.error, ZeroDivisionError):
         again, packets = struct.unpack("100xI52xI", _tcp_info(connection))
         return float(again / packets)

@@ -37,14 +37,14 @@ LOG = logging.getLogger("thinwire.hub")
 GRACE = 10.0
 """Seconds that a stopping hub waits for its last replies to be sent."""
 MOST_SETTINGS = 1 << 20
-"""Bytes that a file of settings may have; it needs a thousand."""
+"""The maximum size of a settings file in bytes. Real settings need about a thousand."""
 
 
 SETTINGS = (
     "H", "random_gaps", "seconds", "density", "down", "per_worker", "memory", "count", "stale",
     "policy", "outer", "seed", "thinning",
 )  # fmt: skip
-"""The options that `--settings` takes the place of."""
+"""The options that `--settings` replaces."""
 
 
 def hub(
@@ -265,11 +265,11 @@ def hub(
 
 
 def chosen_bound(given: float | None, names: Sequence[str], chosen: HubSettings) -> float | None:
-    """Returns the bound of a hub: without `--bound`, 1 if it lists workers of several owners.
+    """Returns the hub's influence bound. The default is 1 if it lists several owners, else None.
 
     Args:
-        given: as `--bound`.
-        names: as `--client-name`.
+        given: the value of `--bound`; 0 disables the bound.
+        names: the values of `--client-name`.
         chosen: the hub's settings.
     """
     from thinwire.algorithm.exchange import ByWeight
@@ -281,7 +281,7 @@ def chosen_bound(given: float | None, names: Sequence[str], chosen: HubSettings)
 
 
 def warm() -> None:
-    """Compiles the kernels, or loads them, so that no update waits for it."""
+    """Compiles or loads the kernels in advance, so that no update has to wait for them."""
     from thinwire.cli.doctor import examine_kernels
     from thinwire.kernels import cpu
 
@@ -292,11 +292,11 @@ def warm() -> None:
 
 
 RENEWALS = signals_named("SIGHUP", "SIGUSR1", "SIGUSR2")
-"""What the hooks of certbot and logrotate send, and a terminal that is closed sends the first."""
+"""The signals that certbot and logrotate hooks send. Closing a terminal also sends SIGHUP."""
 
 
 def go_on_at_renewals() -> None:
-    """Ignores those signals during the start, which takes a while if the journal is long."""
+    """Ignores the `RENEWALS` signals during start-up, which is slow if the journal is long."""
     if threading.current_thread() is threading.main_thread():
         for number in RENEWALS:
             signal.signal(number, lambda number, frame: None)
@@ -319,7 +319,7 @@ async def run(server: HubServer, listen: str, metrics: str | None) -> None:
 
 
 def configure_logging(file: Path | None, screen: bool = True) -> None:
-    """Writes the hub's log, one line an event, to standard error, to a file, or both.
+    """Sends the hub's log, one line per event, to standard error, to a file, or to both.
 
     Raises:
         ConfigError: the file cannot be written.
@@ -339,9 +339,9 @@ def configure_logging(file: Path | None, screen: bool = True) -> None:
 
 
 class LogFile(WatchedFileHandler):
-    """Writes to the file of that name: to a new one, once logrotate has moved or removed the last.
+    """A log handler that opens a new file once logrotate has moved or removed the old one.
 
-    A line that cannot be written, as on a full disk, is shown on standard error and ends nothing.
+    A failed write, as on a full disk, is reported on standard error and does not stop the hub.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -353,21 +353,21 @@ class LogFile(WatchedFileHandler):
 
 
 class OneLine(logging.Formatter):
-    """Writes each message as one line, whatever a worker's name or another's error holds."""
+    """Formats each message as one line, whatever a worker's name or a remote error contains."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """Returns the line; a traceback follows on lines of its own."""
+        """Formats a record's message as one line. A traceback follows on separate lines."""
         return one_line(super().formatMessage(record))
 
 
 def given_options(context: typer.Context, names: Sequence[str]) -> list[str]:
-    """Returns those of these options that were given on the command line."""
+    """Returns the options in `names` that were given on the command line."""
     sources = {name: context.get_parameter_source(name) for name in names}
     return [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
 
 
 def check_alone(context: typer.Context) -> None:
-    """Refuses options beside --settings that the file would silently overrule."""
+    """Raises a ConfigError for options that the `--settings` file would silently override."""
     if given := given_options(context, SETTINGS):
         options = ", ".join(f"--{name.replace('_', '-')}" for name in given)
         raise ConfigError(f"--settings FILE holds all settings of the run; leave out {options}")
@@ -377,7 +377,7 @@ def read_settings(file: Path) -> HubSettings:
     """Returns the settings that a JSON file holds.
 
     Raises:
-        ConfigError: it cannot be read, or holds something else.
+        ConfigError: the file cannot be read, or does not contain valid settings.
     """
     from thinwire.hub.settings import HubSettings
 
@@ -405,7 +405,7 @@ def chosen_settings(
     seed: int,
     thinning: float = 0.0,
 ) -> HubSettings:
-    """Returns the settings that the options ask for."""
+    """Builds the hub's settings from the command-line options."""
     from thinwire.algorithm.compress import Sign, TopK
     from thinwire.algorithm.exchange import (
         ByWeight,
@@ -459,14 +459,14 @@ def chosen_settings(
 
 
 def load_model(source: str) -> list[tuple[str, Tensor]]:
-    """Returns the named parameters that a source holds.
+    """Loads a model's named parameters from a checkpoint or a function.
 
     Args:
         source: a file that `torch.save` wrote, of `{name: parameter}` in the model's order; or
             "package.module:function", which is called and returns a module or such pairs.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: the source does not provide a model.
     """
     from thinwire.local_steps.worker.parameters import named_parameters
 
@@ -574,12 +574,12 @@ def hub_status(
                 live.update(shown, refresh=True)
             except HubRefused:
                 raise
-            except TransportError as error:  # It may be started again: watch on.
+            except TransportError as error:  # The hub may restart, so keep watching.
                 live.update(Group(shown, Text(f"\n{error}")), refresh=True)
 
 
 def table(status: dict[str, Any]) -> Group:
-    """Returns what is shown of a status."""
+    """Renders a hub's status as a summary, a table of workers and a staleness histogram."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -589,7 +589,7 @@ def table(status: dict[str, Any]) -> Group:
         workers.add_column(name, justify="right")
     for w in sorted(status["workers"], key=lambda w: (not w["live"], w["number"])):
         workers.add_row(
-            Text(w["name"]),  # Not read as markup: a worker chooses it.
+            Text(w["name"]),  # Not parsed as markup, since workers choose their names.
             str(w["sequence"]),
             str(w["applied"]),
             f"{w['rate']:.1f}",

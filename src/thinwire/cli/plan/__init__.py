@@ -1,4 +1,4 @@
-"""`thinwire plan`: what a job costs over a link, with the default and with other methods."""
+"""`thinwire plan` estimates a job's cost over a link, for the default and for other methods."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ def report_joined(
 
 
 def how_coded(coding: bool, measure: bool) -> str:
-    """Returns how the time of coding was found, in words."""
+    """Describes how the compression time was determined."""
     if not coding:
         return "left out"
     return "measured in rounds of this job" if measure else "measured on this machine, alone"
@@ -251,10 +251,10 @@ def report(job: Job, each: tuple[float, ...], json: Path | None, how: str) -> No
     """Compares the methods for a job, and prints the plan.
 
     Args:
-        job: what is planned for.
-        each: the speeds of the machines, if they differ.
-        json: a file that also gets the plan.
-        how: the time of coding was found, in words.
+        job: the job to plan.
+        each: the relative speeds of the machines; empty if none are given.
+        json: a file to which the plan is also written.
+        how: a description of how the compression time was determined.
     """
     from thinwire.local_steps.simulate.plan import advice, cost, options, overlapped
     from thinwire.local_steps.simulate.plan_auto import auto_plan
@@ -293,7 +293,7 @@ def report(job: Job, each: tuple[float, ...], json: Path | None, how: str) -> No
 def measured_job(
     d: int, asked: float, step: float | None, step_from: str | None, coding: bool
 ) -> Job | None:
-    """Returns this job as it is measured, on rank 0, which shows progress; elsewhere None."""
+    """Measures this job. Rank 0 shows progress and returns the job; other ranks return None."""
     from thinwire.cli.plan.measure import measured
     from thinwire.local_steps.simulate.plan import options
 
@@ -309,15 +309,15 @@ def measured_job(
 def check_measured(
     shown: dict[str, str | None], step_time: str | None, step_from: str | None
 ) -> None:
-    """Refuses options beside --measure that would be overruled without a word.
+    """Rejects options that `--measure` would silently override.
 
     Args:
-        shown: by option, what `--measure` finds out by itself.
-        step_time: as given.
-        step_from: as given.
+        shown: the values of the options that `--measure` determines itself, by option name.
+        step_time: the value of `--step-time`.
+        step_from: the value of `--step-from`.
 
     Raises:
-        ConfigError: one of them is given, or both say how long a step takes.
+        ConfigError: an option in `shown` is given, or both step options are.
     """
     for option, value in shown.items():
         if value is not None:
@@ -344,7 +344,7 @@ def given(
     """Returns the job that the options describe.
 
     Raises:
-        ConfigError: something is missing, or only goes with --measure.
+        ConfigError: a required option is missing, or `--step-from` is given without `--measure`.
     """
     from thinwire.local_steps.simulate.plan import Job
 
@@ -419,7 +419,7 @@ def advice_record(best: Cost, H: int, reason: str, job: Job) -> dict[str, Any]:
 
 
 def orthogonalization_record(default: Cost, H: int, job: Job) -> dict[str, Any]:
-    """Returns what evening adds to the default's rounds as plain data; its memory is a GPU's."""
+    """Returns the default method's orthogonalization time and GPU memory as plain data."""
     from thinwire.local_steps.simulate.plan import orthogonalization_bytes
 
     return {
@@ -432,9 +432,9 @@ def orthogonalization_record(default: Cost, H: int, job: Job) -> dict[str, Any]:
 
 
 USUAL_LATENCY = "20ms"
-"""Between machines of one country."""
+"""The default one-way latency, which is typical for machines in the same country."""
 WELL_TRIED = 16
-"""Local steps a round up to which the project's own runs lose little accuracy."""
+"""The most local steps per round at which the project's own runs lose little accuracy."""
 CAPTION = """\
 link: bytes on the busiest link in a round: sent or received, whichever is more.
 wire: time on the wire in a round, with headers, and with TCP's slow start
@@ -456,33 +456,33 @@ is the machine's. The code below shards the model inside each machine. Under
 
 
 def command(job: Job, H: int | None = None) -> str:
-    """Returns the command that starts a script for DDP with the default, and perhaps a fixed H."""
+    """Returns the command that runs a DDP script with the default method and an optional H."""
     fixed = "" if H is None else f" --H {H}"
     ranks = f"--nnodes {job.workers} --nproc-per-node {job.shards}"
     return f"thinwire run{fixed} torchrun {ranks} ... train.py"
 
 
 def code(cost: Cost, H: int, job: Job) -> str:
-    """Returns the lines that make the method, and before it the mesh where workers have one."""
+    """Returns the code that sets up a method, preceded by the mesh if workers are sharded."""
     line = cost.option.code.format(H=H)
     return lines_of(line if line.startswith("H=") else f"**{line}", job)
 
 
 def timed_record(cost: Cost, found: TimedPlan | None, job: Job) -> dict[str, Any]:
-    """Returns the plan with rounds by the clock as plain data, if there is one."""
+    """Returns the plan with time-based rounds as plain data; empty if there is no such plan."""
     if found is None:
         return {}
     return {"timed": {**vars(found), "code": timed_code(cost, found, job)}}
 
 
 def timed_code(cost: Cost, found: TimedPlan, job: Job) -> str:
-    """Returns the lines that make the method with rounds by the clock."""
+    """Returns the code that sets up a method with time-based rounds."""
     line = cost.option.code.format(H=found.code)
     return lines_of(line if line.startswith("H=") else f"**{line}", job)
 
 
 def lines_of(arguments: str, job: Job) -> str:
-    """Returns the lines that make an optimizer of these arguments."""
+    """Returns the code that creates a `LocalSGD` optimizer with the given arguments."""
     inner = group_code(job.shards) + arguments
     mesh = [] if job.shards == 1 else mesh_code(job.workers, job.shards)
     return "\n".join([*mesh, f"optimizer = tw.LocalSGD(model, optimizer, {inner})"])
@@ -496,7 +496,7 @@ def paragraph(text: str, lines: str = "") -> None:
 
 
 def show_overlapped(found: Overlapped, job: Job) -> None:
-    """Prints what keeps machines busy while rounds are on their way."""
+    """Prints the settings that keep machines busy by overlapping rounds with local steps."""
     turns = "" if found.fragments == 1 else f", in {found.fragments} fragments that take turns"
     late = f"{found.late} local step{'s' * (found.late > 1)}"
     text = (
@@ -508,15 +508,15 @@ def show_overlapped(found: Overlapped, job: Job) -> None:
 
 
 def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: str) -> None:
-    """Prints the table, what its columns are, what is known of quality, and the recommendation.
+    """Prints the table of methods, its legend, notes on model quality, and the recommendation.
 
     Args:
-        job: what is planned for.
-        costs: of each method.
-        best: the one to take.
-        H: its local steps.
-        reason: why.
-        coding: how that was measured.
+        job: the job to plan.
+        costs: the cost of each method.
+        best: the cost of the recommended method.
+        H: the recommended number of local steps per round.
+        reason: the reason for the recommendation.
+        coding: a description of how the compression time was determined.
     """
     console = Console(highlight=False)
     asked = f"{job.utilisation:.0%}"
@@ -561,7 +561,7 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
 
 
 def show_advice(job: Job, costs: list[Cost], best: Cost, H: int, reason: str) -> None:
-    """Prints how to start the run and what it takes, without an option and with a fixed H."""
+    """Prints the start command, time and traffic of a run, with an automatic and a fixed H."""
     from thinwire.local_steps.simulate.plan import quicker, totals
     from thinwire.local_steps.simulate.plan_auto import auto_plan
 
@@ -595,7 +595,7 @@ def whole_run(job: Job, seconds: float, link: float) -> str:
 
 
 def auto_prospect(job: Job, auto: AutoPlan) -> str:
-    """Returns what a run without an option chooses, and what it takes."""
+    """Describes the H and overlap that `H="auto"` should choose, and the run's time and bytes."""
     late = f" and {auto.late} step{'s' * (auto.late > 1)} of overlap" * bool(auto.late)
     return (
         f"It measures the link, and should end with H = {auto.H}{late}. The machines are "
@@ -605,7 +605,7 @@ def auto_prospect(job: Job, auto: AutoPlan) -> str:
 
 
 def prospect(job: Job, best: Cost, H: int) -> str:
-    """Returns what the whole run takes with a fixed H, and what to check."""
+    """Describes a run's time and bytes with a fixed H, and suggests checks if H is large."""
     from thinwire.algorithm.pacing import LADDER
     from thinwire.local_steps.simulate.plan import totals
 
@@ -639,7 +639,7 @@ def span(seconds: float) -> str:
 
 
 def figures(t: float) -> str:
-    """Returns seconds to three figures and four decimals at most, never as a power of ten.
+    """Formats seconds with three significant digits, at most four decimals, and no exponent.
 
     Example:
         >>> figures(346.2), figures(29.23), figures(0.00412)
@@ -651,7 +651,7 @@ def figures(t: float) -> str:
 
 
 def busy(share: float) -> str:
-    """Returns a utilisation with as many figures as it has.
+    """Formats a utilisation as a percentage, with more decimals for small values.
 
     Example:
         >>> busy(0.934), busy(0.0123), busy(0.00071)

@@ -1,4 +1,4 @@
-"""`thinwire plan --join`: a run's forecast in join mode, its start, and the size of its store."""
+"""`thinwire plan --join` prints a join-mode run's forecast, start commands and store size."""
 
 from __future__ import annotations
 
@@ -45,24 +45,26 @@ from thinwire.sync.gradients import widths
 WIDTH = 78
 BUCKET = "s3://team/run"
 STATE_BYTES = 12
-"""For each parameter: its weight and Adam's state, in float32."""
+"""Bytes per parameter for the weight and Adam's state, in float32."""
 
 
 @dataclass(frozen=True)
 class SynchronousPlan:
-    """A run with synchronous steps. The names of its fields are keys of `--json`.
+    """The forecast for a run with synchronous steps. The field names are keys of `--json`.
 
     Args:
-        bits: of a gradient's entries.
-        speedup: over the fastest machine alone, on the same data.
-        seconds: of all steps.
-        wait_seconds: that the exchange adds to each step, with the time for low-rank factors.
-        gradient_bytes: of one machine in one step, without the headers of packets.
-        sent_bytes, received_bytes: of each machine but the listener, in the whole run.
-        busiest_link: the bytes on that link, in one direction.
-        newcomer_seconds: for which all wait while a late machine gets weights and Adam's state.
-        hidden_seconds: of each transfer that overlap the backward pass.
-        speedup_by_listener: with the same bits, if the machines can reach only the listener.
+        bits: the number of bits per gradient element.
+        speedup: the speedup over the fastest machine alone, on the same data.
+        seconds: the total time of all steps.
+        wait_seconds: the time that the exchange adds to each step, including low-rank factoring.
+        gradient_bytes: the size of one machine's gradient in one step, without packet headers.
+        sent_bytes, received_bytes: the total traffic of each machine other than the listener.
+        busiest_link: the total bytes on the busiest link, in one direction.
+        newcomer_seconds: the time that all machines wait while a machine that joins late receives
+            the weights and Adam's state.
+        hidden_seconds: the part of each transfer that overlaps the backward pass.
+        speedup_by_listener: the speedup at the same bit width, if the machines can reach only the
+            listener.
     """
 
     bits: float
@@ -80,24 +82,26 @@ class SynchronousPlan:
 
 @dataclass(frozen=True)
 class JoinedPlan:
-    """A run in join mode. The names of its fields are keys of `--json`.
+    """The forecast for a run in join mode. The field names are keys of `--json`.
 
-    All its figures are those of local steps, except for those in `synchronous`.
+    All figures assume local steps, except for the figures in `synchronous`.
 
     Args:
-        through: a "listener" or a "bucket".
-        speedup: over the fastest machine alone, on the same data.
-        seconds: from the first step to the end of the last round.
-        seconds_alone: of that machine.
-        H, late: the steps of its later rounds, and those that each overlaps.
-        rounds: how many it has.
-        sent_bytes, received_bytes: of each machine but a listener, in the whole run.
-        busiest_link: the bytes on that link, in one direction.
-        first_step_seconds: from when all scripts are ready, if they have the same weights.
-        first_step_seconds_with_model: the same if all but one must receive the model, in float32.
-        store_bytes: the most that the run's store holds.
-        sync: what machines that split their steps choose to exchange, as a value of `--sync`.
-        synchronous: the same job with synchronous steps; None through a bucket.
+        through: where the machines meet: "listener" or "bucket".
+        speedup: the speedup over the fastest machine alone, on the same data.
+        seconds: the time from the first step to the end of the last round.
+        seconds_alone: the time that the fastest machine would need alone.
+        H, late: the local steps per round later in the run, and the steps that a round overlaps.
+        rounds: the number of rounds in the run.
+        sent_bytes, received_bytes: the total traffic of each machine other than a listener.
+        busiest_link: the total bytes on the busiest link, in one direction.
+        first_step_seconds: the time from when all scripts are ready until the first step, if they
+            have the same weights.
+        first_step_seconds_with_model: the time until the first step if all machines but one must
+            receive the model, in float32.
+        store_bytes: the peak size of the run's store.
+        sync: the `--sync` value that machines would choose if they split their steps.
+        synchronous: the forecast for the same job with synchronous steps; None through a bucket.
     """
 
     through: RouteKind
@@ -120,13 +124,14 @@ class JoinedPlan:
 def joined_plan(
     job: Job, through: RouteKind, speeds: tuple[float, ...] = (), min_bits: float | None = None
 ) -> tuple[JoinedPlan, Forecast]:
-    """Returns the plan of a job, and the forecast behind it.
+    """Returns a job's plan in join mode, and the forecast on which the plan is based.
 
     Args:
-        job: its steps are those of the fastest machine.
+        job: the job to plan. `job.steps` counts the steps of the fastest machine.
         through: where the machines meet.
-        speeds: that the machines have in turn; `job.step` is then a step at speed 1.
-        min_bits: the option of `thinwire run` with this name.
+        speeds: the machines' relative speeds, repeated if there are more machines. `job.step` is
+            then the step time at speed 1.
+        min_bits: the value of `thinwire run --min-bits`.
     """
     job, machines = _on_fastest(job, speeds)
     default = next(option for option in options() if option.name == DEFAULT)
@@ -164,13 +169,13 @@ def joined_plan(
 
 
 def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
-    """Returns the job with its fastest machine's step, and how many such machines all are worth."""
+    """Returns the job with the fastest machine's step time, and the ideal speedup over it."""
     each = list(islice(cycle(speeds or (1.0,)), job.workers))
     return replace(job, step=job.step / max(each)), sum(each) / max(each)
 
 
 def _step_costs(job: Job, min_bits: float | None) -> StepCosts:
-    """Returns what a run through a listener would base its choice on, with one pass a step."""
+    """Returns the costs by which a listener run chooses its bit width, with one pass per step."""
     wait = expected_wait(link_to_store(job), job.workers)
     entries = BLOCK * blocks_of(job.params)
     device = torch.device("cpu" if job.coding else "cuda")
@@ -184,7 +189,7 @@ def _step_costs(job: Job, min_bits: float | None) -> StepCosts:
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
     """Returns the plan with synchronous steps; `machines` is the speed-up without any wait."""
     bits = best_bits(costs)
-    if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
+    if bits == LOCAL:  # Then only `--sync gradients` gives synchronous steps.
         bits = best_bits(costs, may_be_local=False)
     gradient_bytes = widths.gradient_bytes(costs.entries, bits) + 8 * job.channels
     wait = costs.link.of(gradient_bytes) - costs.hidden(bits)
@@ -219,12 +224,12 @@ def _probe_seconds(parameters: int, link: MeasuredLink, route: Route) -> float:
 
 
 def _store_bytes(model: int, updates: int, rounds: int) -> int:
-    """Returns the most bytes in a store, given those of a model and of all updates of a run."""
+    """Returns a store's peak size in bytes, given the bytes of a model and of all updates."""
     of_interval = CHECKPOINT_INTERVAL * updates / rounds
     between_models = of_interval * math.ceil(CHECKPOINT_MODELS * model / of_interval)
     if updates < between_models:
         return model + updates
-    # It keeps the newest two models, and the updates since the older one.
+    # The store keeps the newest two models, and the updates since the older one.
     return 2 * model + min(updates, round(2 * between_models))
 
 
@@ -236,7 +241,7 @@ def show_joined(
     speeds: tuple[float, ...],
     min_bits: float | None = None,
 ) -> None:
-    """Prints a plan, and the commands that start its run; `coding` says how that was timed."""
+    """Prints a plan and its start commands; `coding` describes how compression was timed."""
     title = (
         f"{job.params:,} trained parameters on {job.workers} machines, through a {plan.through}; "
         f"a step of {format_seconds(job.step)}; {job.link.say()}"

@@ -1,4 +1,4 @@
-"""What a plan can measure in a job: the link between its processes, its step, and coding."""
+"""Measures a job's link, step time and compression time for `thinwire plan`."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ from thinwire.local_steps.worker.membership import Seat
 from thinwire.transport.ranks import CommStep, DistributedTransport, Recv, Send, Transport
 
 ENTRIES = 1 << 20
-"""The length of the vector on which coding is measured."""
+"""The length of the vector on which the compression time is measured."""
 FEWEST = 1 << 14
 MOST_TALK = 1.0
-"""Seconds that a round of a job may talk where coding is measured, if more than `FEWEST` do so."""
+"""The most seconds of communication per timed round; the vector shrinks to fit, to `FEWEST`."""
 ROUNDS = 4
-"""Rounds that a measurement runs; the first one loads the kernels."""
+"""The number of rounds in a measurement. The first one loads the kernels."""
 
 
 def measured_coding() -> dict[str, Coding]:
-    """Returns what coding costs on this machine, by method; see `coding_of`."""
+    """Measures the compression time of each method on this machine; see `coding_of`."""
     return {option.name: coding_of(option.settled) for option in options()}
 
 
 def coding_of(preset: Preset) -> Coding:
-    """Returns what coding costs on this machine, from a vector of 2^20 entries.
+    """Measures a method's compression time on this machine, with a vector of 2^20 elements.
 
-    `own` is a whole round of a worker that is alone: reading parameters, forming and coding the
-    message, keeping the residual, the outer step. `decode` is decoding one message and adding it.
-    Each is the fastest of five, since another program can only slow them down.
+    `own` covers a whole round of a single worker: reading the parameters, building and encoding the
+    message, keeping the residual, and the outer step. `decode` covers decoding one message and
+    adding it. Each time is the fastest of five, since other programs can only slow it down.
 
     Args:
         preset: the method.
@@ -79,14 +79,14 @@ def coding_of(preset: Preset) -> Coding:
 
 
 class Work:
-    """What a rank computes in a round: seconds on a core.
+    """Records the CPU time that a rank spends in each part of a round.
 
     Args:
-        transport: whose steps are timed from now on.
+        transport: the transport whose communication steps are timed from now on.
 
     Attributes:
-        rounds: for each round, the seconds of each communication step, then the seconds after the
-            last step, then those of the engine's own threads.
+        rounds: for each round, the CPU seconds up to the end of each communication step, then the
+            seconds after the last step, then the seconds of the engine's own threads.
     """
 
     def __init__(self, transport: Any) -> None:
@@ -102,7 +102,7 @@ class Work:
         transport.sendrecv = step
 
     def note(self, sync: Callable[[], Any]) -> None:
-        """Runs a round and notes it."""
+        """Runs a round and records its CPU times."""
         self._marks, before = [time.thread_time()], time.process_time()
         sync()
         self._marks.append(time.thread_time())
@@ -110,21 +110,21 @@ class Work:
         self.rounds.append([*own, time.process_time() - before - sum(own)])
 
     def medians(self) -> list[float]:
-        """Returns the median of each over the rounds noted, without those of unusual turns."""
-        # Now and then replicas compare themselves in a turn more.
+        """Returns each part's median time over the recorded rounds, skipping longer rounds."""
+        # Some rounds have an extra communication step, in which the replicas are compared.
         usual = min(map(len, self.rounds))
         rounds = [own for own in self.rounds if len(own) == usual]
         return [statistics.median(step) for step in zip(*rounds, strict=True)]
 
 
 def coding_in_job(option: Option, d: int, link: Link) -> Coding:
-    """Returns what coding costs in rounds of this job, alike on all ranks.
+    """Measures a method's compression time in real rounds; all ranks get the same result.
 
     Args:
         option: the method.
-        d: parameters of the model that is planned for; no more than 2^20 are coded here, and over a
-            slow link fewer.
-        link: between the ranks.
+        d: the parameter count of the planned model. The measurement uses at most 2^20 elements,
+            and fewer over a slow link.
+        link: the link between the ranks.
     """
     n, N, preset = min(d, ENTRIES), dist.get_world_size(), option.settled
     while n > FEWEST and cost(option, Job(n, 1.0, N, link)).talk > MOST_TALK:
@@ -136,7 +136,7 @@ def coding_in_job(option: Option, d: int, link: Link) -> Coding:
     received = 0
     for _ in range(ROUNDS):
         with torch.no_grad():
-            # By rank, since the log warns of identical updates.
+            # Scale by rank, since the log warns about identical updates.
             weight.add_(delta, alpha=1e-3 * (1 + dist.get_rank()))
         before = optimizer.stats.totals()[2]
         work.note(optimizer.sync)
@@ -146,15 +146,16 @@ def coding_in_job(option: Option, d: int, link: Link) -> Coding:
 
 
 def agreed_coding(medians: list[float], received: float, sizes: Sizes) -> Coding:
-    """Returns what coding costs, alike on all ranks of a job.
+    """Combines the ranks' measurements into a compression time that is the same on all ranks.
 
-    What precedes the first answer is the rank's own, the slowest's; what follows goes with the
-    bytes received, all ranks' together, since a master receives more than its workers.
+    `own` is the slowest rank's time until the first communication step returns. The time after that
+    grows with the bytes received. It is pooled over all ranks, since a master receives more than
+    its workers.
 
     Args:
-        medians: this rank's, as `Work` has them.
-        received: bytes that it receives in a round.
-        sizes: of the frames.
+        medians: this rank's result of `Work.medians`.
+        received: the bytes that this rank receives per round.
+        sizes: the sizes of the frames.
     """
     own = torch.tensor([medians[0]], dtype=torch.float64)
     rest = torch.tensor([sum(medians[1:-1]), received], dtype=torch.float64)
@@ -166,7 +167,7 @@ def agreed_coding(medians: list[float], received: float, sizes: Sizes) -> Coding
 
 
 def took(action: Callable[[], Any], times: int) -> list[float]:
-    """Returns the seconds that an action takes, so many times in a row."""
+    """Runs an action `times` times in a row, and returns the seconds of each run."""
     seconds = []
     for _ in range(times):
         began = time.perf_counter()
@@ -178,11 +179,13 @@ def took(action: Callable[[], Any], times: int) -> list[float]:
 PINGS = 15
 SMALL = 64
 LONG = 0.5
-"""Seconds that the longest message shall take at least, so that its rate is the line's."""
+"""The minimum seconds for the longest probe message, so that it reaches the link's rate."""
 TRIPS = 5
-"""The same in round trips: TCP needs one more for each message until its window fills the line."""
+"""The minimum duration of the longest probe message, in round trips.
+
+TCP needs one more round trip for each message until its window fills the link."""
 SHORTEST = 1 << 16
-"""Bytes of which twice as many are sent first, and then twice as many again."""
+"""Half the size in bytes of the first probe message. Each further message doubles in size."""
 MOST_BYTES = 64_000_000
 
 
@@ -193,18 +196,18 @@ def measured(
     step_from: str | None,
     on_measured: Callable[[str], None] | None,
 ) -> Job | None:
-    """Returns this job with the link measured between its processes, on rank 0; elsewhere None.
+    """Measures the link between this job's processes; returns the job on rank 0, elsewhere None.
 
     Args:
-        d: parameters.
-        asked: utilisation.
-        step: seconds of a local step, where it is known.
-        step_from: "package.module:function" that takes one, where it is to be timed.
-        on_measured: called with the name of each measured method; None measures no coding.
+        d: the number of parameters.
+        asked: the target utilisation.
+        step: the seconds per local step, if known.
+        step_from: a "package.module:function" that takes one local step, if it should be timed.
+        on_measured: called with the name of each measured method; None skips timing compression.
 
     Raises:
-        ConfigError: this is no process of a torchrun job of two or more, or no step is named, or
-            the one that is named cannot be taken.
+        ConfigError: this process is not in a torchrun job of two or more processes, neither `step`
+            nor `step_from` is given, or the step function cannot be run.
     """
     if "RANK" not in os.environ or int(os.environ["WORLD_SIZE"]) < 2:
         raise ConfigError(
@@ -235,15 +238,15 @@ def measured(
 
 
 def measured_link(wire: Transport | None = None) -> Link:
-    """Returns the slowest of the lines between rank 0 and each other rank, alike on all ranks.
+    """Measures the slowest link between rank 0 and another rank; all ranks get the same result.
 
-    One pair after the other. The latency is half the median round trip of a small frame; what
-    software adds to it cannot be measured separately. The rate is that of a long frame,
-    headers counted: each direction is measured by itself, and the slower of the two is meant. Lines
-    between two ranks other than 0 are not measured.
+    Pairs are measured one after another. The latency is half the median round-trip time of a small
+    frame, including software overhead, which cannot be measured separately. The bandwidth comes
+    from a long frame and includes headers. Each direction is measured separately, and the slower
+    one is used. Links that do not involve rank 0 are not measured.
 
     Args:
-        wire: between two ranks or more; None for the default process group.
+        wire: a transport between two or more ranks; None for the default process group.
     """
     wire = DistributedTransport(None, HEADER, length) if wire is None else wire
     slowest = torch.zeros(2, dtype=torch.float64)
@@ -258,7 +261,7 @@ def measured_link(wire: Transport | None = None) -> Link:
 
 
 def _pair(wire: Transport, peer: int) -> tuple[float, float]:
-    """Returns seconds of latency to a peer, and seconds a bit takes in the slower direction."""
+    """Returns the latency to a peer in seconds, and the seconds per bit in the slower direction."""
     trips = [_there_and_back(wire, peer, SMALL, SMALL) for _ in range(PINGS)]
     trip, per_bit = _same(wire, peer, statistics.median(trips)), 0.0
     for outwards in (True, False):
@@ -276,17 +279,17 @@ def _there_and_back(wire: Transport, peer: int, there: int, back: int) -> float:
     """Returns the seconds in which rank 0 sends some bytes to the peer and receives its answer.
 
     Args:
-        wire: between the two.
-        peer: the other of the two.
-        there: bytes of rank 0's frame.
-        back: bytes of the peer's.
+        wire: the transport between the two ranks.
+        peer: the other rank of the pair.
+        there: the size of rank 0's frame in bytes.
+        back: the size of the answer in bytes.
     """
     leads = wire.rank == 0
     outgoing, incoming = (there, back) if leads else (back, there)
     frame, ready = (
         seal(Kind.UPDATE, Address(0, 0, wire.rank, 0), bytes(n - HEADER)) for n in (outgoing, SMALL)
     )
-    # A peer that still makes a long frame would look like a slow line.
+    # A peer that is still building a long frame would look like a slow link.
     wire.sendrecv(
         CommStep((), (Recv(peer, SMALL),)) if leads else CommStep((Send(peer, ready, SMALL),))
     )
@@ -299,7 +302,7 @@ def _there_and_back(wire: Transport, peer: int, there: int, back: int) -> float:
 
 
 def _same(wire: Transport, peer: int, took: float) -> float:
-    """Returns rank 0's figure on both ranks, so that both go on, or end, together."""
+    """Returns rank 0's value of `took` on both ranks, so that they continue or stop together."""
     n = HEADER + 8
     if wire.rank == 0:
         frame = seal(Kind.NUMBER, Address(0, 0, 0, 0), struct.pack("<d", took))
@@ -312,10 +315,10 @@ def _same(wire: Transport, peer: int, took: float) -> float:
 
 
 def step_seconds(source: str) -> float:
-    """Returns the median seconds of five local steps after two that warm up.
+    """Returns the median seconds of five local steps, after two warm-up steps.
 
     Args:
-        source: "package.module:function" that takes one.
+        source: a "package.module:function" that takes one local step.
 
     Raises:
         ConfigError: there is no such function, or it raises.
@@ -331,7 +334,7 @@ def load_step(source: str) -> Callable[[], Any]:
     """Returns the function that takes one local step.
 
     Raises:
-        ConfigError: there is none, or its module cannot be imported.
+        ConfigError: there is no such function, or its module cannot be imported.
     """
     module, colon, name = source.partition(":")
     if not colon:
@@ -340,7 +343,7 @@ def load_step(source: str) -> Callable[[], Any]:
     try:
         step: Callable[[], Any] = getattr(importlib.import_module(module), name)
     except Exception as error:
-        # The module is the user's: as it is read it may raise anything.
+        # Importing the user's module may raise any exception.
         raise ConfigError(f"--step-from {source} cannot be imported: {_summary(error)}") from error
     finally:
         sys.path.remove("")

@@ -1,4 +1,4 @@
-"""What `thinwire plan --speeds` adds: rounds by the clock for machines of unequal speed."""
+"""`thinwire plan --speeds` plans time-based rounds for machines of different speeds."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 def parsed(text: str, alone: bool = True) -> tuple[float, ...]:
-    """Returns the speeds that an option names.
+    """Parses the value of `--speeds`.
 
     Args:
-        text: as a person writes it.
-        alone: whether each worker is a machine of its own, of one rank.
+        text: the comma-separated relative speeds.
+        alone: whether each worker is a separate machine with a single rank.
 
     Raises:
-        ConfigError: they are no positive numbers, or workers are no machines of their own.
+        ConfigError: a speed is not a number from 0.001 to 1000, or `alone` is False.
 
     Example:
         >>> parsed("1,2,8")
@@ -48,15 +48,15 @@ def parsed(text: str, alone: bool = True) -> tuple[float, ...]:
 
 @dataclass(frozen=True)
 class TimedPlan:
-    """What rounds by the clock would do for machines of unequal speed.
+    """The forecast for time-based rounds on machines of different speeds.
 
     Args:
-        speeds: of the machines.
-        seconds: of `Timed`.
-        at_most: of `Timed`.
-        steps: that a machine of each speed takes in a round.
-        busy: what part of the time the machines compute.
-        equal: the same if all took the same number of steps.
+        speeds: the relative speeds of the machines.
+        seconds: the `seconds` argument of `Timed`.
+        at_most: the `at_most` argument of `Timed`.
+        steps: the number of local steps per round for a machine of each speed.
+        busy: the fraction of time that the machines spend computing.
+        equal: the value of `busy` if all machines took the same number of steps.
     """
 
     speeds: tuple[float, ...]
@@ -68,19 +68,19 @@ class TimedPlan:
 
     @property
     def code(self) -> str:
-        """The H to write."""
+        """The code to pass as `H`."""
         most = "" if self.at_most == 512 else f", at_most={self.at_most}"
         return f"tw.Timed(seconds={self.seconds:g}{most})"
 
 
 def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> TimedPlan | None:
-    """Returns the plan for these speeds, from two rounds in virtual time; None without speeds.
+    """Returns a plan for the given speeds from two simulated rounds; None without speeds.
 
     Args:
-        cost: of the method that is recommended.
-        H: of a machine of speed 1.
-        job: what is to be trained.
-        speeds: of the machines.
+        cost: the cost of the recommended method.
+        H: the number of local steps per round for a machine of speed 1.
+        job: the job to plan.
+        speeds: the relative speeds of the machines.
 
     Raises:
         ConfigError: the method has a round at every step.
@@ -109,7 +109,7 @@ def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> Timed
     links = [replace(job.link, latency=job.link.latency + job.message)] * job.workers
     shares = []
     for each in (timed, H):
-        # Coding counts as busy in a simulation, and not in a plan.
+        # A simulation counts compression as busy time, but a plan does not.
         steps = [compute.steps_of_round(each, 0, rank, 0) for rank in range(job.workers)]
         took = run_sizes(Method(cost.option.preset["exchange"], sizes, each), links, 1, compute)
         computed = sum(compute.steps(rank, 0, n) for rank, n in enumerate(steps))
@@ -119,12 +119,12 @@ def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> Timed
 
 
 def show_timed(found: TimedPlan, H: int, code: str) -> None:
-    """Prints the plan for machines of these speeds.
+    """Prints the plan for machines of different speeds.
 
     Args:
         found: the plan.
-        H: what a machine of speed 1 would take.
-        code: the lines to write.
+        H: the number of local steps per round for a machine of speed 1.
+        code: the lines of code for the user to copy.
     """
     taken = ", ".join(f"{n} at speed {s:g}" for n, s in zip(found.steps, found.speeds, strict=True))
     text = (

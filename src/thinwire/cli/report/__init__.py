@@ -1,4 +1,4 @@
-"""`thinwire report`: logs of runs become one page that opens anywhere, or one picture."""
+"""`thinwire report` turns run logs into a self-contained HTML page or a picture."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from thinwire.runs.run import finite
 from thinwire.version import __version__
 
 MOST_NAMED = 10
-"""Tasks that one sentence names."""
+"""The maximum number of tasks that a note lists by name."""
 
 
 def report(
@@ -101,7 +101,7 @@ def report(
 
 
 def _is_place(text: str) -> bool:
-    """Returns whether an argument names a run of joined machines, and no logs."""
+    """Returns whether an argument names a run in join mode rather than log files."""
     if os.path.exists(text) or text.endswith(".jsonl"):
         return os.path.exists(os.path.join(text, "machines", "run"))
     return looks_like_invitation(text) or "://" in place_of(text)
@@ -148,15 +148,15 @@ COLUMNS = {
     "on the wire": "the part in which a round was on its way",
     "waits": "the part in which the worker waited for a round",
 }
-"""What the table's columns mean."""
+"""The explanation of each table column, by heading."""
 
 
 def page(tasks: Tasks, notes: Sequence[str]) -> str:
-    """Returns the whole page.
+    """Returns the report as a complete HTML page.
 
     Args:
-        tasks: what was read.
-        notes: a sentence each about what was not.
+        tasks: the series to show, by task.
+        notes: sentences to show above the figures, such as which logs could not be read.
     """
     title = "; ".join(tasks)
     parts = [f"<h1>{for_html(title) if len(tasks) == 1 else 'Runs of several tasks'}</h1>"]

@@ -1,4 +1,4 @@
-"""What all report pages share: their frame, their style, and the marks of their legends."""
+"""The HTML skeleton, style sheet and legend markers that all report pages share."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def document(title: str, parts: Sequence[str]) -> str:
 
 
 def notes_box(notes: Sequence[str]) -> list[str]:
-    """Returns a box with these sentences; nothing if there are none."""
+    """Returns an HTML box with the given notes; an empty list if there are none."""
     shown = "".join(f"<p>{for_html(note)}</p>" for note in notes)
     return [f'<div class="notes" role="note">{shown}</div>'] if notes else []
 

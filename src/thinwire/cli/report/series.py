@@ -1,4 +1,4 @@
-"""What a report draws: runs by task, seeds of one method together, one letter and style each."""
+"""Groups runs into a report's series: one per task and method, with a letter and a line style."""
 
 from __future__ import annotations
 
@@ -26,33 +26,33 @@ AXES = {
     "seconds": "seconds",
     "link_seconds": "seconds for which the busiest link is in use",
 }
-"""What a figure may run along, by the key of an evaluation line."""
+"""The labels of the possible x-axes, by their keys in an evaluation line."""
 NORMS = {
     "residual_norm": "Norm of the residual (what is not sent yet)",
     "delta_norm": "Pseudo-gradient's norm",
     "consensus": "Distance between the workers' models",
     "staleness": "Staleness: updates of others that a worker had not received",
 }
-"""What is drawn along local steps where it was measured."""
+"""The titles of the quantities that are plotted against local steps, if they were logged."""
 NO_METRIC = {
     *AXES, *NORMS, "t", "event", "method", "round", "rounds", "tokens", "setup", "ddp_link",
 }  # fmt: skip
 PERCENT = ("accuracy", "test_error", "top1", "top5", "error")
 FIRST = ("test_error", "accuracy", "top1", "bits_per_byte", "loss")
-"""Metrics that a reader asks for first."""
+"""The metrics that readers care about most, which are shown first."""
 NAMED = 3
-"""Runs that a note names; it counts the others."""
+"""The maximum number of runs that a note lists by name. Further runs are only counted."""
 
 
 @dataclass(frozen=True)
 class Series:
-    """One method on one task: its runs differ by their seed alone.
+    """The runs of one method on one task, which differ only in their seeds.
 
     Args:
-        letter: what a figure calls it.
-        number: which style it has.
-        label: its name, and the settings in which it differs from others of that name.
-        runs: one a seed; or several, where no seed is known.
+        letter: the letter that identifies the series in figures.
+        number: the index of the series' line style.
+        label: the method's name, and the settings that distinguish it from others of that name.
+        runs: one run per seed, or several runs whose seeds are unknown.
     """
 
     letter: str
@@ -62,7 +62,7 @@ class Series:
 
     @cached_property
     def compared(self) -> tuple[Run, ...]:
-        """The runs that count in curves and table: all but those that ended early."""
+        """The runs used in the curves and the table, which excludes runs that ended early."""
         return compared(self.runs)
 
     @cached_property
@@ -70,29 +70,29 @@ class Series:
         return shared_end(self.compared)
 
     def curve(self, kind: str, x: str, y: str) -> list[Point]:
-        """Returns y along x, as far as all compared runs have come.
+        """Returns the mean curve of y against x, up to the point that all compared runs reached.
 
         Args:
             kind: "rounds" or "evaluations".
-            x: key of the axis.
-            y: key of the value.
+            x: the log key for the x-axis.
+            y: the log key for the y-axis.
         """
         return mean_curve([getattr(run, kind) for run in self.compared], x, y)
 
     def last(self, key: str) -> list[float]:
-        """Returns that key's value of each run that has it, at the last step that all evaluated.
+        """Returns a key's value in each run that logs it, at the last step that all evaluated.
 
-        It is a NaN or an infinity where the run ended in one: no earlier value takes its place.
+        If a run ended with NaN or infinity, that value is returned rather than an earlier one.
         """
         ends = (ending(lines, key) for lines in self._ends)
         return [end[0] for end in ends if end is not None]
 
     def lost(self, kind: str, key: str) -> str:
-        """Returns "NaN" or "inf" where that is how the runs end, and of how many; else "".
+        """Returns "NaN" or "inf", with a count of runs, if a value ends as non-finite; else "".
 
         Args:
             kind: "rounds" or "evaluations".
-            key: of the value.
+            key: the value's log key.
         """
         ends = [ending(getattr(run, kind), key) for run in self.runs]
         values = [end[0] for end in ends if end is not None]
@@ -104,7 +104,7 @@ class Series:
 
     @property
     def repeats(self) -> str:
-        """What the curve is, where there are several runs: "mean of 3 seeds, band ..."."""
+        """The legend's note for a mean curve, like "mean of 3 seeds, band ..."; "" for one run."""
         runs = self.compared
         if len(runs) < 2:
             return ""
@@ -114,7 +114,7 @@ class Series:
 
     @property
     def trouble(self) -> str:
-        """What a reader must know beside the name: "loss NaN", "1 of 3 failed"; or nothing."""
+        """The legend's warning, such as "loss NaN" or "1 of 3 failed"; "" if there is none."""
         lost = ((label_of(m), self.lost("evaluations", m)) for m in metrics_of([self]))
         words = [f"{metric} {how}" for metric, how in lost if how]
         failed = sum(run.status == "failed" for run in self.runs)
@@ -129,7 +129,7 @@ class Series:
 
     @property
     def shares(self) -> dict[str, int]:
-        """Bytes that the first worker sent, by class, of all runs; empty where unknown."""
+        """The first worker's sent bytes by message class, summed over runs; empty if unknown."""
         total = dict.fromkeys(CLASSES, 0)
         for run in self.runs:
             if run.rounds and all(finite(run.rounds[-1].get(c)) for c in CLASSES):
@@ -137,7 +137,9 @@ class Series:
         return total if sum(total.values()) else {}
 
     def times(self, key: str) -> list[float]:
-        """Returns of each run that has it the part of its time that went so between its rounds.
+        """Returns each run's sum of `key` as a fraction of the time from first to last round.
+
+        Runs that do not log these times are skipped.
 
         Args:
             key: "took" or "waited", as `RoundReport` has them.
@@ -148,16 +150,16 @@ class Series:
                 r for r in run.rounds if all(finite(r.get(k)) for k in ("t", "took", "waited"))
             ]
             took = sum(line["took"] for line in lines[1:])
-            # Where all ranks are one process, nobody waits for a wire.
+            # If all ranks run in one process, no time is spent on the network.
             if took > 0 and (whole := lines[-1]["t"] - lines[0]["t"]) > 0:
                 parts.append(min(1.0, sum(line[key] for line in lines[1:]) / whole))
         return parts
 
     @property
     def fewer_than_ddp(self) -> float | None:
-        """DDP's link over the busiest link; None if the log lacks what that needs.
+        """The ratio of DDP's bytes per link to the busiest link's; None if the log lacks the data.
 
-        DDP's link is the log's own figure; without one, that of float32 gradients by d and N.
+        DDP's bytes come from the log, or else are computed from d and N for float32 gradients.
         """
         links, ddp = self.last("busiest_link"), self.last("ddp_link")
         # An edited log may hold anything, and the ratio must stay a finite number.
@@ -170,7 +172,7 @@ class Series:
 
     @property
     def ratio(self) -> float | None:
-        """The papers' uplink figure: float32 gradients of every step over the workers' updates."""
+        """The papers' uplink ratio: the bytes of per-step float32 gradients over update bytes."""
         if (found := self._at_end("uplink")) is None:
             return None
         d, N, steps, uplink = found
@@ -193,7 +195,7 @@ Tasks = dict[str, list[Series]]
 
 
 def tasks_of(runs: Sequence[Run]) -> Tasks:
-    """Returns the series of each task, letters and styles given in the order of the runs."""
+    """Groups runs into series by task, and assigns letters and styles in the order of the runs."""
     by_task: dict[str, dict[str, list[Run]]] = defaultdict(lambda: defaultdict(list))
     for run in runs:
         by_task[run.task][f"{run.method}\n{settings_of(run)}"].append(run)
@@ -201,7 +203,7 @@ def tasks_of(runs: Sequence[Run]) -> Tasks:
 
 
 def metrics_of(series: Sequence[Series]) -> list[str]:
-    """Returns what was evaluated, what a reader asks for first coming first."""
+    """Returns the names of the evaluated metrics, starting with the metrics in `FIRST`."""
     found: dict[str, None] = {}
     for run in (run for s in series for run in s.runs):
         for line in run.evaluations:
@@ -217,9 +219,10 @@ def has(series: Sequence[Series], kind: str, *keys: str) -> bool:
 
 
 def ending(lines: Sequence[Line], key: str) -> tuple[float, Line | None] | None:
-    """Returns the last value of a key, and the last line whose value can be drawn.
+    """Returns a key's last value, and the last line in which the value is finite.
 
-    A null after a number counts as NaN, which JSON has no word for; None where all are null.
+    A null after a number counts as NaN, which JSON cannot represent. If all values are null, the
+    result is None.
     """
     with_it = [line for line in lines if key in line and (_number(line[key]) or line[key] is None)]
     if all(line[key] is None for line in with_it):
@@ -230,7 +233,7 @@ def ending(lines: Sequence[Line], key: str) -> tuple[float, Line | None] | None:
 
 
 def troubles(tasks: Tasks) -> Iterator[str]:
-    """Yields what a reader must know of metrics that are no number, failures, and unequal runs."""
+    """Yields notes about non-finite metrics, failed runs, and runs that are not comparable."""
     series = [s for group in tasks.values() for s in group]
     runs = [run for s in series for run in s.runs]
     for metric in metrics_of(series):
@@ -257,19 +260,19 @@ def troubles(tasks: Tasks) -> Iterator[str]:
 
 
 def _of_one_worker(run: Run) -> bool:
-    """Whether evaluations of several workers' run have the bytes that one of them has sent."""
+    """Whether a multi-worker run's evaluations log one worker's bytes instead of the total."""
     workers = run.settings.get("workers") or run.head.get("ranks")
     lines = [line for line in run.evaluations if finite(line.get("uplink")) and line["uplink"] > 0]
     if not (finite(workers) and workers > 1 and lines and finite(step := lines[-1].get("step"))):
         return False
     rounds = [(r.get("step"), r.get("uplink")) for r in run.rounds]
     own = [sent for at, sent in rounds if finite(at) and at <= step and finite(sent)]
-    # Within a hundredth: counts that were joined may be rounded.
+    # Allow a 1 % difference, since merged counts may be rounded.
     return bool(own) and abs(sum(own) - lines[-1]["uplink"]) <= lines[-1]["uplink"] / 100
 
 
 def _unequal(series: Sequence[Series]) -> Iterator[str]:
-    """Sentences about seeds that ended at different steps, and about a seed that was run again."""
+    """Yields notes about runs that ended at different steps, and about repeated seeds."""
     early = [run for s in series for run in s.runs if run not in s.compared]
     if early:
         where = [f"{one_line(r.method, 60)} in {r.file.name} at {_where(r)}" for r in early[:NAMED]]
@@ -330,7 +333,7 @@ def label_of(name: str) -> str:
 
 
 def shown(name: str, value: float) -> str:
-    """Returns a metric's value as a person reads it.
+    """Formats a metric's value for display.
 
     Example:
         >>> shown("test_error", 0.1032), shown("loss", 0.4291), shown("loss", float("nan"))
@@ -351,7 +354,7 @@ def _series(groups: list[list[Run]]) -> list[Series]:
 
 
 def _apart(group: list[Run], label: str) -> list[tuple[str, list[Run]]]:
-    """Runs of the same settings, one a seed; a seed that was run again begins another series."""
+    """Splits runs with equal settings into labelled series; a repeated seed starts a new series."""
     times: Counter[int] = Counter()
     repeats: dict[int, list[Run]] = defaultdict(list)
     for run in sorted(group, key=lambda run: str(run.head.get("time") or "")):
@@ -376,7 +379,7 @@ def _apart(group: list[Run], label: str) -> list[tuple[str, list[Run]]]:
 
 
 def _labels(groups: list[list[Run]]) -> list[str]:
-    """A method's name, and where several have it, the settings in which they differ."""
+    """Labels each group with its method, plus the differing settings if groups share a method."""
     named: dict[str, list[Line]] = defaultdict(list)
     for group in groups:
         named[group[0].method].append(group[0].settings)
@@ -398,7 +401,7 @@ def _value(value: object) -> str:
 
 
 def _letter(number: int) -> str:
-    """A to Z, AA to ZZ, AAA and so on."""
+    """Returns the letter of a series by its index: A to Z, then AA to ZZ, then AAA and so on."""
     high, low = divmod(number, len(ascii_uppercase))
     return (_letter(high - 1) if high else "") + ascii_uppercase[low]
 

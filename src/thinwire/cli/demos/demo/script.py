@@ -39,7 +39,7 @@ SENT = r"(?:synchronous steps:|DDP has) sent ([\d.]+ \w+)"
 NOT_SHOWN = re.compile(
     rf"thinwire: (this is machine|to add a machine) |on Windows, in |.*{VARIABLE}=|DDP has sent "
 )
-"""The demo starts both machines itself, so nobody needs an invitation."""
+"""Output lines to hide. The demo starts both machines itself, so nobody needs an invitation."""
 MAKES_OPTIMIZER = "\noptimizer = "
 """DDP wraps the script's `model`, and halves its `loader`, before this line."""
 HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
@@ -50,7 +50,7 @@ Rounded gradients leave thinwire's weights {distance:.1%} away from one machine'
 
 
 class Result(NamedTuple):
-    """What a script has printed at its end."""
+    """The test accuracy, training time and test loss that a script prints when it ends."""
 
     accuracy: str
     seconds: float
@@ -58,12 +58,12 @@ class Result(NamedTuple):
 
     @staticmethod
     def of(printed: str) -> Result:
-        """Returns it; raises a ThinwireError if there is no such line."""
+        """Parses a script's output; raises a ThinwireError if it has no result line."""
         accuracy, seconds, loss = _found(RESULT, printed, "accuracy and time").groups()
         return Result(accuracy, float(seconds), loss)
 
     def row(self, name: str, alone: Result, sent: str = "") -> str:
-        """Returns its line below `HEAD`."""
+        """Formats this result as a table row under `HEAD`, with its speedup over `alone`."""
         time = f"{self.seconds:6.1f} s{alone.seconds / self.seconds:9.2f}x"
         return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{sent:>13}".rstrip()
 
@@ -81,7 +81,7 @@ def demo_lan(
     """
     bandwidth = units.rate(link)
     check_installed("sklearn")
-    # A wheel has a copy of the example, and a clone the example itself.
+    # A wheel contains a copy of the example; a git clone has the original.
     here = Path(__file__)
     file = here.with_name("examples") / "train.py"
     if not file.is_file():
@@ -92,15 +92,15 @@ def demo_lan(
 
 
 def compare(script: Sequence[str], bandwidth: float = units.rate(DEFAULT_LINK)) -> None:
-    """Runs a script alone, joined and under DDP, and prints time, scores and bytes.
+    """Runs a script alone, in join mode and under DDP, and prints time, scores and bytes sent.
 
     Args:
-        script: its file and its arguments. It must take `--save FILE`, and print "test accuracy
-            98.3% after 21.4 s, loss 0.0712". See also `MAKES_OPTIMIZER`.
-        bandwidth: the bits per second of the link.
+        script: the script's path and arguments. It must accept `--save FILE`, and print "test
+            accuracy 98.3% after 21.4 s, loss 0.0712". See also `MAKES_OPTIMIZER`.
+        bandwidth: the link's speed in bits per second.
 
     Raises:
-        ThinwireError: there is no such file, or a run has failed.
+        ThinwireError: the script does not exist, or a run has failed.
     """
     if not Path(script[0]).is_file():
         raise ConfigError(f"there is no file {script[0]}; `thinwire demo-lan` runs its own")
@@ -142,13 +142,13 @@ def _weights_in(file: Path) -> Tensor:
 
 
 def summary(alone: str, joined: str, ddp: str, bandwidth: float, distance: float) -> str:
-    """Returns the comparison.
+    """Returns the table that compares the three runs, followed by its notes.
 
     Args:
-        alone: the output of one machine.
-        joined: that of the first of two.
-        ddp: that of DDP's first rank.
-        bandwidth: the bits per second of the link.
+        alone: the output of the single-machine run.
+        joined: the output of the first machine of the thinwire run.
+        ddp: the output of the first rank of the DDP run.
+        bandwidth: the link's speed in bits per second.
         distance: the relative distance between thinwire's weights and one machine's.
     """
     one = Result.of(alone)
@@ -167,7 +167,7 @@ def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
 
 
 def _run(title: str, shown: Sequence[str], beside: Sequence[str] = (), invitation: str = "") -> str:
-    """Runs Python, shows its output line by line, and returns that; a second one may run beside."""
+    """Runs Python, and prints and returns its output. `beside` starts a second, hidden process."""
     if title:
         print(title, flush=True)
     launcher = Launcher()

@@ -42,19 +42,21 @@ from thinwire.local_steps.worker.membership import Seat
 from thinwire.transport.ranks import Paced
 
 LEARNING_RATES = (0.1, 0.2, 0.4, 0.8, 1.6)
-"""The grid each method's rate was chosen from, with 4 workers and seeds 0, 1, 2: the best mean of
-the accuracies after 5, 15 and 30 epochs on a fifth of all images, held out from the training
-images; the test images had no part. By the last epoch alone DDP would take 1.6 (97.5 % against
-97.0 %), at the price of its start (73 % against 94 % after 5 epochs); the others the same."""
+"""The grid from which each method's learning rate was chosen, with 4 workers and seeds 0, 1, 2.
+
+The criterion was the mean accuracy after 5, 15 and 30 epochs on a fifth of all images, held out
+from the training set; the test images were not used. Judged by the last epoch alone, DDP would use
+1.6 (97.5 % against 97.0 %) but start worse (73 % against 94 % after 5 epochs). The other methods
+would keep their rates."""
 
 
 @dataclass(frozen=True)
 class Method:
-    """One line of the demo's table.
+    """A training method, shown as one row of the demo's table.
 
     Args:
-        name: as the table shows it.
-        lr: its learning rate, from `LEARNING_RATES`.
+        name: the method's name in the table.
+        lr: the learning rate, from `LEARNING_RATES`.
         preset: the arguments of `LocalSGD`; None for torch's own DistributedDataParallel.
     """
 
@@ -68,7 +70,7 @@ class Method:
         return 1 if self.preset is None else H_at(self.preset["H"], 0)
 
     def as_dict(self, N: int) -> dict[str, Any]:
-        """Returns the method of N workers as plain data."""
+        """Returns the method's settings for N workers as plain data."""
         preset = self.preset
         return {
             "method": self.name,
@@ -83,7 +85,7 @@ class Method:
 
 
 UNTUNED = 0.8
-"""The rate of a preset that is asked for by name."""
+"""The learning rate of a preset that the user selects by name."""
 
 METHODS = (
     Method("DDP", 0.8, None),
@@ -95,13 +97,13 @@ METHODS = (
         0.8,
         qsparse_local_sgd(H=8, compressor=TopK(density=0.01) >> QSGD(bits=4)),
     ),
-    # It is not tuned: like a script under `thinwire run`, it keeps DDP's rate.
+    # Not tuned: like a script under `thinwire run`, this method keeps DDP's learning rate.
     Method("isoloco, H=8", 0.8, isoloco(H=8)),
 )
 
 
 def chosen(presets: Sequence[str]) -> tuple[Method, ...]:
-    """Returns the demo's methods: its own, or DDP and these presets at the rate `UNTUNED`.
+    """Returns DDP and the given presets at learning rate `UNTUNED`; `METHODS` if none is given.
 
     Raises:
         ConfigError: there is no such preset.
@@ -116,17 +118,17 @@ def chosen(presets: Sequence[str]) -> tuple[Method, ...]:
 PIXELS, HIDDEN, CLASSES = 64, 512, 10
 BATCH = 16
 TEST_SHARE = 5
-"""One image in so many is kept for the test."""
+"""One in this many images is held out for the test set."""
 
 
 class Digits:
     """A worker's share of the training images, and the test images.
 
     Args:
-        file: what `save_digits` wrote: images in [0, 1] and labels, train and test.
-        rank: this worker; it holds every N-th training image.
-        N: workers in all.
-        seed: of the order in which it reads them.
+        file: the file from `save_digits`, with train and test images in [0, 1] and their labels.
+        rank: this worker's rank. The worker holds every N-th training image.
+        N: the number of workers.
+        seed: the seed for shuffling the training images.
     """
 
     def __init__(self, file: str, rank: int, N: int, seed: int) -> None:
@@ -163,7 +165,7 @@ def work(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
     """Trains every method in turn; emits "plan" once, then "epoch" after each epoch."""
     if rank == 0:
         n_test = save_digits(args["data"], args["seed"])
-        cpu.warm()  # alone, so that on a cold cache the others load what this one compiled
+        cpu.warm()  # Only rank 0 compiles on a cold cache; the other ranks load its kernels.
     dist.barrier()
     methods = chosen(args["presets"])
     _rehearse(methods)
@@ -172,7 +174,7 @@ def work(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
         facts = {"epochs": args["epochs"], "test_images": n_test}
         emit("plan", methods=[{**method.as_dict(N), **facts} for method in methods])
     for method in methods:
-        dist.barrier()  # so that the seconds are the method's own
+        dist.barrier()  # Keeps waits for the previous method out of this method's time.
         train = _with_ddp if method.preset is None else _with_local_sgd
         train(method, Digits(args["data"], rank, N, args["seed"]), args["epochs"], emit, line)
         gc.collect()
@@ -197,7 +199,7 @@ def save_digits(file: str, seed: int) -> int:
 
 
 def _rehearse(methods: Sequence[Method]) -> None:
-    # Loading a kernel takes longer than many rounds: that belongs to no method's seconds.
+    # Loading a kernel takes longer than many rounds, and must not count in any method's time.
     for method in methods:
         if method.preset is not None:
             model = network(0)
@@ -226,8 +228,8 @@ def _with_local_sgd(
             "rounds": optimizer.round,
             "up": sum(sent[kind] for kind in UP),
             "down": sum(sent[kind] for kind in DOWN),
-            # A master receives, then replies: its link carries one after the other. Among
-            # peers both directions are busy at once.
+            # A master receives and then replies, so the two directions add up. Between peers,
+            # both directions are busy at once.
             "link": incoming + outgoing
             if isinstance(optimizer.exchange, Server)
             else max(incoming, outgoing),
@@ -306,12 +308,12 @@ def _epochs(
 
 
 def accuracy(judge: nn.Module, params: Tensor, test: tuple[Tensor, Tensor]) -> float:
-    """Returns the share of test images that the model with these parameters gets right.
+    """Returns the fraction of test images that the given parameters classify correctly.
 
     Args:
-        judge: a model to put them into.
-        params: (d,) float32.
-        test: images and labels.
+        judge: the model into which the parameters are loaded.
+        params: the flat parameters, (d,) float32.
+        test: the test images and their labels.
     """
     flat.write(params, list(judge.parameters()))
     images, labels = test

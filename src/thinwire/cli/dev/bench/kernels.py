@@ -1,4 +1,4 @@
-"""Every operation once, on vectors of real shapes: ours, plain torch's, and the bytes of both."""
+"""Benchmarks each kernel operation against plain torch on real model shapes: time and bytes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def resnet50() -> list[tuple[str, tuple[int, ...]]]:
 
 
 def gpt2() -> list[tuple[str, tuple[int, ...]]]:
-    """Returns (name, shape) of the 148 trainable tensors of GPT-2 small, its output tied.
+    """Returns (name, shape) of the 148 trainable tensors of GPT-2 small, with tied embeddings.
 
     Example:
         >>> import math
@@ -91,19 +91,19 @@ def gpt2() -> list[tuple[str, tuple[int, ...]]]:
 
 KEY = (0x12345678, 0x9ABCDEF0)
 REST = 0.02
-"""Seconds: several times as long as an OpenMP thread looks for work before it sleeps."""
+"""Seconds to pause before a timing: several times as long as an idle OpenMP thread spins."""
 TORCH_REPEATS = 3
 
 
 @dataclass(frozen=True)
 class Case:
-    """One operation.
+    """One operation to benchmark.
 
     Args:
-        op: its name.
-        run: does it; may return the bytes it made.
-        torch: does the same in plain torch, or None where that has no such thing.
-        entropy: the least bytes any code of such a message can have, or None.
+        op: the operation's name.
+        run: runs the operation, and may return the number of bytes that it produced.
+        torch: runs the same operation in plain torch; None if there is no equivalent.
+        entropy: the minimum size in bytes of any encoding of such a message, or None.
     """
 
     op: str
@@ -113,7 +113,7 @@ class Case:
 
 
 def spans_of(name: str) -> Spans:
-    """Returns the tensors of a size: a model's, or one vector of so many entries."""
+    """Returns the tensor layout for a model's name, or one vector for a number of elements."""
     models = {"resnet50": resnet50, "gpt2": gpt2}
     if name not in models:
         return Spans.of(int(float(name)))
@@ -122,13 +122,13 @@ def spans_of(name: str) -> Spans:
 
 
 def measure(name: str, threads: int, repeats: int, seed: int) -> list[dict[str, Any]]:
-    """Returns one record of each operation.
+    """Benchmarks every operation, and returns one record per operation.
 
     Args:
-        name: a size, see `spans_of`.
-        threads: of torch, and of the kernels.
-        repeats: timings of each; the median counts.
-        seed: of the vectors.
+        name: a model's name or a number of elements; see `spans_of`.
+        threads: the number of threads for torch and for the kernels.
+        repeats: the number of timings per operation, of which the median is reported.
+        seed: the seed for the input vectors.
     """
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
@@ -144,7 +144,7 @@ def _records(spans: Spans, threads: int, repeats: int, seed: int) -> Iterator[di
     for case in _cases(u, spans, seed):
         case.run()
         ours, copies, made = [], [], None
-        # A copy beside every run, so that both meet the same neighbours on a shared machine.
+        # Time a copy next to every run, so that both see the same load on a shared machine.
         for _ in range(repeats):
             _rest(threads, spans.d)
             copies.append(_timed(lambda: y.copy_(u))[0])
@@ -168,10 +168,10 @@ def _records(spans: Spans, threads: int, repeats: int, seed: int) -> Iterator[di
 
 
 def _rest(threads: int, d: int) -> None:
-    """Waits until torch's threads sleep: after an operation they look for more, and hold a core."""
+    """Waits until torch's threads sleep. After an operation they spin, which occupies a core."""
     until = time.perf_counter() + (REST if threads > 1 and d >= ALONE else 0.0)
     while time.perf_counter() < until:
-        pass  # Awake itself: a core that slept is slow to begin with.
+        pass  # Busy-wait, since a core that has slept is slow at first.
 
 
 def _timed(run: Callable[[], Any]) -> tuple[float, Any]:
@@ -181,7 +181,7 @@ def _timed(run: Callable[[], Any]) -> tuple[float, Any]:
 
 
 def choose_bytes(d: int, k: int) -> float:
-    """Returns log2 C(d, k) in bytes: what k places in d are worth.
+    """Returns log2 C(d, k) in bytes: the entropy of choosing k of d indices.
 
     Example:
         >>> choose_bytes(256, 1)
@@ -192,7 +192,7 @@ def choose_bytes(d: int, k: int) -> float:
 
 
 def level_bytes(codes: Tensor) -> float:
-    """Returns the entropy of these codes in bytes, each drawn by its own frequency."""
+    """Returns the total entropy of the codes in bytes, based on their empirical frequencies."""
     share = torch.bincount(codes).double() / max(1, len(codes))
     share = share[share > 0]
     return float(-(share * share.log2()).sum() * len(codes) / 8)
@@ -250,7 +250,7 @@ def _quantizers(u: Tensor) -> Iterator[Case]:
 
 
 def _others(u: Tensor) -> Iterator[Case]:
-    """What the other operators are made of."""
+    """Yields cases for the kernels from which the remaining compressors are built."""
     table, d, one = kernels.active(), len(u), host.ints([0, len(u)])
     blocks = torch.cat([torch.arange(0, d, 1024), host.ints([d])])
     low, high = table.extrema(u, blocks)
@@ -346,7 +346,7 @@ def _none(_: object) -> None:
 
 
 def torch_qsgd(v: Tensor, levels: int) -> tuple[Tensor, Tensor]:
-    """Returns (scale, packed 4-bit codes) of v by its l2 norm.
+    """Quantizes `v` by its L2 norm, and returns (scale, packed 4-bit codes).
 
     Args:
         v: (n,) float32.
@@ -361,7 +361,7 @@ def torch_qsgd(v: Tensor, levels: int) -> tuple[Tensor, Tensor]:
 
 
 def torch_unpack_add(total: Tensor, packed: Tensor, scale: float, levels: int) -> None:
-    """Adds what packed 4-bit codes stand for to total, in place."""
+    """Dequantizes packed 4-bit codes and adds the values to `total` in place."""
     codes = torch.cat([packed & 15, packed >> 4])[: len(total)]
     total += (codes.float() - levels) * scale
 
@@ -376,7 +376,7 @@ def torch_sign(v: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def torch_topk_each(v: Tensor, starts: Tensor, counts: Tensor) -> list[Tensor]:
-    """Returns each group's largest entries, one `torch.topk` a group."""
+    """Returns the indices of each group's top-k magnitudes, with one `torch.topk` per group."""
     groups = zip(pairwise(starts.tolist()), counts.tolist(), strict=True)
     return [torch.topk(v[low:high].abs(), k).indices for (low, high), k in groups]
 
@@ -389,14 +389,14 @@ def torch_step(
     counts: Tensor,
     levels: int,
 ) -> int:
-    """Compresses anchor - params + residual, keeps what is not sent, and returns the bytes.
+    """Compresses anchor - params + residual, keeps the unsent part, and returns the bytes sent.
 
     Args:
-        anchor: (d,) float32.
-        params: d entries in all.
-        residual: (d,) float32; changed.
-        starts: (T + 1,) int64.
-        counts: (T,) int64, entries kept of each tensor.
+        anchor: the parameters after the last round, (d,) float32.
+        params: the current parameters, with d elements in total.
+        residual: (d,) float32, overwritten with the unsent part.
+        starts: the boundaries of the T tensors, (T + 1,) int64.
+        counts: the number of elements kept from each tensor, (T,) int64.
         levels: magnitude of the largest code.
     """
     u = anchor - torch.cat([p.reshape(-1) for p in params]) + residual

@@ -25,7 +25,7 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.runs import RunLog
 
 GRACE = 5.0
-"""Seconds that the player gets to end all workers."""
+"""Seconds that the process that runs the scenarios gets to stop all workers."""
 
 
 def chaos(
@@ -103,10 +103,10 @@ def chaos(
 
 
 def play_all(scenarios: list[Scenario], run: RunLog, drawn: Bars) -> list[dict[str, Any]]:
-    """Plays scenarios one after another and returns their results.
+    """Runs scenarios one after another and returns their results.
 
     Args:
-        scenarios: the scenarios, in this order.
+        scenarios: the scenarios, in the order in which they run.
         run: the log that gets each result.
         drawn: the progress bars.
     """
@@ -175,13 +175,13 @@ def _read(player: subprocess.Popen[str]) -> dict[str, Any]:
 Result = dict[str, Any]
 CONSERVED = 1e-5
 FEW = 8
-"""With fewer scenarios of a kind, the mean of their differences is mostly chance."""
+"""With fewer scenarios of a kind, their mean accuracy difference is mostly noise."""
 HAIR = 1e-9
-"""Accuracies are counts of images, so a smaller difference is rounding."""
+"""The tolerance for accuracies. They count images, so a smaller difference is rounding error."""
 
 
 def spread(accuracies: Sequence[float]) -> dict[str, float]:
-    """Returns how far apart fault-free runs end that differ only in their seeds.
+    """Returns statistics of the accuracies of fault-free runs that differ only in their seeds.
 
     Example:
         >>> found = spread([0.96, 0.97, 0.95])
@@ -200,7 +200,7 @@ def spread(accuracies: Sequence[float]) -> dict[str, float]:
 def within(result: Result) -> bool:
     """Returns whether a scenario's distance from its baseline is within the baselines' spread.
 
-    Scenario and baseline have the same seed, so the seed's luck is in both.
+    A scenario and its baseline share a seed, so the seed affects both in the same way.
     """
     seeds = result["calm_spread"]
     apart = abs(result["accuracy"] - result["calm_accuracy"])
@@ -208,7 +208,7 @@ def within(result: Result) -> bool:
 
 
 def problem(result: Result) -> str | None:
-    """Returns what is wrong with a scenario's result, or None."""
+    """Describes the first check that a scenario's result fails; None if it passes all of them."""
     if not result["ended"]:
         return f"it did not end as it should: {result['why']}"
     if not result["conservation_error"] <= CONSERVED:
@@ -233,14 +233,14 @@ def problem(result: Result) -> str | None:
 
 @dataclass(frozen=True)
 class Balance:
-    """How far the scenarios of one kind end from their baselines.
+    """The accuracy difference between the scenarios of one kind and their fault-free baselines.
 
     Args:
         kind: the kind of exchange.
-        stories: how many of its scenarios have ended.
+        stories: the number of scenarios of this kind that ran to the end.
         mean: the mean difference of their accuracies from the baselines'.
         error: the standard error of that mean; NaN for one scenario.
-        bound: how far from 0 the mean may be.
+        bound: the largest allowed absolute value of the mean.
     """
 
     kind: str
@@ -251,7 +251,7 @@ class Balance:
 
     @property
     def problem(self) -> str | None:
-        """What is wrong with the kind as a whole, or None."""
+        """An error message if the mean accuracy difference exceeds the bound, else None."""
         if abs(self.mean) <= self.bound + HAIR:
             return None
         return (
@@ -262,11 +262,11 @@ class Balance:
 
 
 def balances(results: Sequence[Result]) -> list[Balance]:
-    """Returns the balance of each kind of which at least one scenario has ended.
+    """Returns a `Balance` for each kind of exchange with at least one completed scenario.
 
-    The mean of the differences may be one standard deviation of the seeds. Two runs that differ
-    only by chance are sqrt(2) deviations apart. With fewer than eight such pairs two standard
-    errors are more than one deviation, and that much is allowed.
+    The mean difference may be as large as one standard deviation across seeds. Two runs that differ
+    only by chance are sqrt(2) standard deviations apart. With fewer than eight such pairs, two
+    standard errors exceed one standard deviation, and become the bound instead.
     """
     found = []
     for kind in KINDS:

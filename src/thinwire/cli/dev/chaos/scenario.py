@@ -1,4 +1,4 @@
-"""Draws the faults of a run: seed and number define a scenario, which is the same every time."""
+"""Generates random fault scenarios. The same seed and number always give the same scenario."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ ROUNDS = 50
 DEADLINE = 3.0
 """Seconds after which the others continue without a silent worker."""
 FIRST, LAST = 4, ROUNDS - 8
-"""The first and the last round in which something may happen."""
+"""The bounds of the rounds in which a fault may occur; `LAST` is exclusive."""
 FOR_GOOD = 0.5
 """The probability that an elastic worker which is killed does not come back."""
 SPOILS = 14
-"""The round from which on snapshots may be altered."""
+"""The first round in which snapshots may be corrupted."""
 
 
 @dataclass(frozen=True)
@@ -27,12 +27,12 @@ class Event:
         what: "kill" (SIGKILL), "exit" (it ends itself), "stop" (SIGSTOP, and SIGCONT after some
             seconds), "slow" (every message is late for a few rounds), "cut" (its connections
             break), "lose" (a message never comes), "term" (SIGTERM), "full" (its disk is full),
-            "flip" or "short" (killed, and its newest snapshot then altered, or cut short).
+            "flip" or "short" (killed, and its newest snapshot then corrupted or truncated).
         who: the worker's number.
-        round: the round in or after which it happens.
-        turn: at which of the round's messages it happens.
-        seconds: how long it lasts. For the "kill" of an elastic worker: after how long the worker
-            returns, 0 for never.
+        round: the round in or after which the fault occurs.
+        turn: the index of the message within that round at which the fault occurs.
+        seconds: the fault's duration. For the "kill" of an elastic worker, the delay until the
+            worker returns, or 0 if it never does.
     """
 
     what: str
@@ -44,13 +44,13 @@ class Event:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A run and what happens to it.
+    """A training run and the faults that are injected into it.
 
     Args:
         number: the scenario's number.
-        seed: the seed of model, order and compressors.
+        seed: the seed for the model, the data order and the compressors.
         kind: the kind of exchange, one of `KINDS`.
-        form: which exchange of that kind.
+        form: the specific exchange of that kind; see `FORMS`.
         events: the faults, in the order of their rounds.
         hosts: whether each worker has its own network namespace, whose link is slowed and cut.
     """
@@ -68,7 +68,7 @@ class Scenario:
 
     @staticmethod
     def of(data: dict[str, Any]) -> Scenario:
-        """Returns what `as_dict` wrote."""
+        """Builds a scenario from the output of `as_dict`."""
         return Scenario(**{**data, "events": tuple(Event(**e) for e in data["events"])})
 
 
@@ -91,7 +91,7 @@ HARM = {
 def draw_scenario(
     seed: int, number: int, kinds: tuple[str, ...] = KINDS, hosts: bool = False
 ) -> Scenario:
-    """Returns one scenario.
+    """Generates the fault scenario for a seed and a number.
 
     Args:
         seed: the seed of all scenarios.
@@ -116,7 +116,7 @@ def draw_scenario(
         what = draw.choice(harm)
         seconds = _lasts(what, kind, hosts, draw)
         if kind == "elastic" and what in ("kill", "exit"):
-            # One of four may stay away; with a second gone there would be no majority.
+            # Only one of the four workers may stay away; without two there is no majority.
             stays_away = not gone and draw.random() < FOR_GOOD
             seconds = 0.0 if stays_away else seconds
             gone = gone or stays_away
@@ -137,7 +137,7 @@ def _lasts(what: str, kind: str, hosts: bool, draw: random.Random) -> float:
 
 
 def _spared(events: list[Event]) -> tuple[Event, ...]:
-    """Returns the events without those of a worker that has already left for ever."""
+    """Drops the events of any worker that has already left permanently."""
     gone: set[int] = set()
     left = []
     for event in events:

@@ -39,9 +39,9 @@ from thinwire.transport.ranks.base import CommStep, Transport
 from thinwire.transport.ranks.run import Observer
 
 LASTS = 4
-"""Rounds for which a slow link stays slow."""
+"""The number of rounds for which a slow link stays slow."""
 FULL = 20_000
-"""Bytes beyond which no file grows while the disk is full."""
+"""The file size limit in bytes that simulates a full disk."""
 
 
 class Faults:
@@ -49,9 +49,9 @@ class Faults:
 
     Args:
         events: this worker's events.
-        folder: where events that have happened are noted.
-        round_of: returns the worker's round; below 0 before the first.
-        hosts: whether links are slowed and cut from outside, when the note appears.
+        folder: the folder in which a marker file is created for each event that has occurred.
+        round_of: returns the worker's round number, which is negative before the first round.
+        hosts: whether link faults are injected from outside the worker, when the marker appears.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Faults:
         self._full = False
 
     def message(self) -> None:
-        """Causes the faults that are due at this message; may not return.
+        """Injects the faults that are due at this message, which may end the process.
 
         Raises:
             PeerLost: the fault is a cut connection.
@@ -96,7 +96,7 @@ class Faults:
             resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
 
     def mend(self) -> None:
-        """Ends that fault: the disk has room again."""
+        """Ends the full-disk fault by lifting the file size limit."""
         self._full = False
         _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
@@ -142,19 +142,19 @@ class FaultyTransport:
         self.rank, self.size = transport.rank, transport.size
 
     def sendrecv(self, step: CommStep) -> list[Bytes]:
-        """Does the same as the real transport, unless a fault is due."""
+        """Injects any fault that is due, and runs the step on the real transport."""
         self._faults.message()
         frames = self._transport.sendrecv(step)
         sources = [take.source for take in step.recvs]
         for at, (source, frame) in enumerate(zip(sources, frames, strict=True)):
-            # Gossip continues if a message is missing, and asks again; any other kind must arrive.
+            # Gossip tolerates a missing update and asks again; other messages must arrive.
             may_drop = source != self.rank and frame_category(frame) == KEYS[Kind.UPDATE]
             if may_drop and self._faults.lost():
                 frames[at] = b""
         return frames
 
     def reduce(self, vector: Tensor) -> Tensor:
-        """Does the same as the real transport, unless a fault is due."""
+        """Injects any fault that is due, and reduces the vector on the real transport."""
         self._faults.message()
         return self._transport.reduce(vector)
 
@@ -171,15 +171,15 @@ STOPPED = 9
 
 @dataclass(frozen=True)
 class Job:
-    """One start of one worker.
+    """The arguments for one launch of a worker process.
 
     Args:
         scenario: the scenario.
         rank: the worker's rank.
-        life: how often it was started before.
+        life: the number of times that this worker was started before.
         folder: the scenario's folder.
         data: the file with the digits.
-        address: the lighthouse's address, or the file by which a group's ranks find each other.
+        address: the lighthouse's address, or the process group's rendezvous file.
         host: this worker's own address.
     """
 
@@ -240,7 +240,7 @@ def _leave_group() -> None:
 
 
 class RecordedQuorum(Quorum):
-    """An elastic worker with faults, whose ledger and notes are kept after it has died."""
+    """An elastic worker with faults, whose ledger and event notes are saved to survive a crash."""
 
     faults: Faults
     file: Path
@@ -248,20 +248,20 @@ class RecordedQuorum(Quorum):
     tries: tuple[tuple[int, TermId, dict[str, Tensor]], ...] = ()
 
     def note(self, what: str, *facts: Any) -> None:
-        """Records what `baseline.py` needs to replay this run's absences."""
+        """Appends an event to the notes file, from which `baseline.py` replays worker absences."""
         with self.notes.open("a") as file:
             file.write(json.dumps([what, *facts]) + "\n")
 
     def adopt(
         self, worker: Worker, record: ReceivedState, round: Round | None
     ) -> CommCoroutine[None]:
-        """Takes the group's state, and notes that."""
+        """Adopts the group's state, and records that in the notes file."""
         yield from super().adopt(worker, record, round)
         if round is not None:
             self.note("told", worker.present)
 
     def answer(self, ask: ElasticOp, worker: Worker, observer: Observer) -> ElasticResult:
-        """Does the same as `Quorum`, unless a fault is due."""
+        """Injects any fault that is due, and answers the request as `Quorum` does."""
         if not isinstance(ask, QuorumRequest):
             self.faults.message()
         return super().answer(ask, worker, observer)

@@ -1,4 +1,4 @@
-"""Tests that need a GPU, each part in a process of its own, so that a fault ends only that part.
+"""Tests that need a GPU. Each part runs in its own process, so a crash ends only that part.
 
 A part is called with `(rank, N, args, emit)`. It calls `emit("row", ...)` for each line of a table,
 with `ok=False` if something is wrong. `args["device"]` is "cuda", or "cpu" under Triton's
@@ -34,17 +34,17 @@ Args = dict[str, Any]
 Emit = Callable[..., None]
 
 EDGES = (1, 63, 64, 65, 4095, 4096, 4097, 16383, 16384, 16385, 65537)
-"""Lengths around those at which kernels divide vectors."""
+"""Vector lengths around the block boundaries of the kernels."""
 RESNET50 = 25_557_032
 LONG = (1 << 31) + 5000
-"""More entries than 32 bits can count."""
+"""A vector length that overflows a signed 32-bit index."""
 LAST = 1_000_000
 SMALL = 32 * 32
-"""Entries of the smallest matrix whose update the default evens out."""
+"""The number of elements in the smallest matrix whose update the default orthogonalizes."""
 ROOM = 40 << 30
 """Bytes that `long_vectors` needs, on the device and on the host."""
 FREE = (40, 23, 4)
-"""Bytes a parameter that `full_card` leaves: for all, for a bfloat16 residual, as DDP needs."""
+"""Free bytes per parameter in `full_card`: enough for all state, a bfloat16 residual, or DDP."""
 DEFAULT, PAPERS = "isoloco", "qsparse_local_sgd"
 PRESETS: dict[str, Any] = {
     DEFAULT: tw.isoloco(H=1),
@@ -54,13 +54,13 @@ PRESETS: dict[str, Any] = {
     "qprsgd_ring": tw.qprsgd_ring(H=1),
     "diloco": tw.diloco(H=1),
 }
-"""The default; the same as it runs with many workers; a sparser method, one that works in chunks,
-a dense one with codes, and an exact one."""
+"""The methods to test: the default, the default as it runs with many workers, a sparser method, a
+chunked method, a dense quantized method, and an exact method."""
 
 
 @contextmanager
 def on(args: Args, number: int = 0) -> Iterator[torch.device]:
-    """Yields the device; without one, the device's kernels run on the host in the interpreter."""
+    """Yields the test device. On the CPU, the GPU kernels run in Triton's interpreter."""
     if args["device"] == "cuda":
         yield torch.device("cuda", number)
         return
@@ -69,7 +69,7 @@ def on(args: Args, number: int = 0) -> Iterator[torch.device]:
 
 
 def start(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Tries every kernel on every GPU, which takes as long as a first round needs to begin."""
+    """Self-checks every kernel on every GPU. This takes as long as a first round's start-up."""
     cards = torch.cuda.device_count() if args["device"] == "cuda" else 1
     for number in range(cards):
         with on(args, number) as device:
@@ -83,13 +83,13 @@ def start(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 
 def operations(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Compares every operation with the host, at lengths around those where kernels divide."""
+    """Compares every operation with its CPU result, at lengths around the block boundaries."""
     sizes = (0, 65) if args["small"] else (0, *EDGES, RESNET50)
     with on(args) as device, kernels.use("cpu") as defined:
         table = kernels._table("gpu", device)
 
         def to(tensor: Tensor) -> Tensor:
-            # Starts 4 bytes further, so that a compiler may not load 16 bytes at a time.
+            # Offset the tensor by 4 bytes, so that a compiler cannot load 16 bytes at a time.
             room = torch.empty(tensor.numel() + 1, dtype=tensor.dtype, device=device)
             return room[1:].copy_(tensor.reshape(-1)).view(tensor.shape)
 
@@ -123,7 +123,7 @@ def parameters(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 
 def long_vectors(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs kernels on more entries than 32 bits can count, and compares the last with the host."""
+    """Runs kernels on over 2^31 elements, and compares the last elements with the CPU result."""
     n = 5000 if args["small"] else LONG
     with on(args) as device, kernels.use("cpu") as defined:
         if device.type == "cuda":
@@ -187,7 +187,7 @@ def sanitizer(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 
 def run_selfcheck() -> None:
-    """Ends with an error if a kernel fails on the first card."""
+    """Exits with an error if a kernel fails on the first GPU."""
     if fault := kernels.device_failure(torch.device("cuda", 0)):
         raise SystemExit(fault)
 
@@ -196,7 +196,7 @@ def presets(rank: int, N: int, args: Args, emit: Emit) -> None:
     """Runs every preset for three rounds on the device and on the host, and compares all bits."""
     chosen = (DEFAULT, PAPERS, "qprsgd_ring") if args["small"] else tuple(tw.PRESETS)
     methods: dict[str, Any] = {name: tw.PRESETS[name]() for name in chosen}
-    # A device evens out its own update in bfloat16, so that is compared by its distance.
+    # A GPU orthogonalizes its update in bfloat16, so the default is compared with a tolerance.
     methods |= {DEFAULT: {"outer": tw.Evened()}, "isoloco(lr=2.5)": tw.isoloco(lr=2.5)}
     for name, method in methods.items():
         settings = {**method, "H": 1}
@@ -220,7 +220,7 @@ def _trained(device: torch.device, settings: dict[str, Any]) -> list[Tensor]:
     models, workers = [], []
     for rank in range(4):
         torch.manual_seed(0)
-        # Wide enough for `Evened` to even out the first matrix.
+        # Wide enough for `Evened` to orthogonalize the first matrix.
         models.append(nn.Sequential(nn.Linear(70, 33), nn.Linear(33, 3)).to(device))
         inner = torch.optim.SGD(models[-1].parameters(), lr=0.125)
         workers.append(tw.LocalSGD(models[-1], inner, group=tw.Seat(rank, 4), **settings))
@@ -235,9 +235,9 @@ def _trained(device: torch.device, settings: dict[str, Any]) -> list[Tensor]:
 
 
 def mixed(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs a rank on the device beside one on the host: equal bits after five rounds.
+    """Trains one rank on the device and one on the host; their bits must match after five rounds.
 
-    The default's first rounds send masks, and its settled ones indices: it tries both.
+    The default method sends masks in its first rounds and indices later. This part tests both.
     """
     first = [PRESETS[name] for name in PRESETS if name.startswith((DEFAULT, PAPERS))]
     d, methods = (
@@ -253,7 +253,7 @@ def _settled(settings: Any) -> Any:
 
 
 def nccl(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs two cards over NCCL, without `torch.cuda.set_device`, as many programs do."""
+    """Trains on two GPUs over NCCL without `torch.cuda.set_device`, as many programs do."""
     if torch.cuda.device_count() < 2:
         if rank == 0:
             emit("row", ok=True, skipped="this machine has only one GPU")
@@ -278,9 +278,10 @@ def _train(
 
 
 def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs two workers on one GPU: a round's seconds, launches, copies and waits, and memory.
+    """Profiles two workers on one GPU: a round's time, launches, copies, waits and memory.
 
-    It measures a settled round of each method, and the default's first two rounds.
+    It measures a round of each method with its final compressor, and the default method's first two
+    rounds.
     """
     d = SMALL if args["small"] else 100_000_000
     runs: list[tuple[str, Any, tuple[str, ...]]] = [(DEFAULT, PRESETS[DEFAULT], ("0", "1"))]
@@ -288,7 +289,7 @@ def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
         runs.append((name, _settled(PRESETS[name]), ("", "settled")))
     with on(args) as device:
         for name, settings, labels in runs:
-            # The profiler slows a round down, so it has a run of its own. That also compiles.
+            # The profiler slows rounds down, so it runs separately. That run also compiles kernels.
             counted, timed = (
                 _two_rounds(rank, device, d, settings, measure)
                 for measure in (_counted, partial(_timed, device=device, d=d))
@@ -299,7 +300,7 @@ def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 
 def overlap(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs late rounds beside the steps, then with a wait after each step: the bits must agree."""
+    """Runs overlapped rounds without and with a wait after each step; the bits must match."""
     d, ends = SMALL if args["small"] else 10_000_000, []
     with on(args) as device:
         for waits in (False, True):
@@ -321,7 +322,7 @@ def overlap(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 
 def full_card(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Trains, scores and saves with ever less free memory on rank 0: none of it may run out."""
+    """Trains, evaluates and saves with less and less free memory on rank 0; it must not run out."""
     d, digest = SMALL if args["small"] else 1 << 26, hashlib.sha256()
     with on(args) as device:
         for free in FREE[-1:] if args["small"] else FREE:
@@ -338,7 +339,7 @@ def full_card(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 @contextmanager
 def _limited(device: torch.device, more: int) -> Iterator[Callable[[], int]]:
-    """Lets torch take only so many further bytes of a card; yields what tells the most it took."""
+    """Limits torch to `more` extra bytes of GPU memory; yields a function for the peak increase."""
     gc.collect()
     if device.type != "cuda":
         yield lambda: 0
@@ -356,7 +357,7 @@ def _limited(device: torch.device, more: int) -> Iterator[Callable[[], int]]:
 def _in_little_room(
     rank: int, device: torch.device, d: int, take_anchor: Callable[[bytes], None]
 ) -> dict[str, str]:
-    """Runs two late rounds and a last one; returns what the worker has chosen."""
+    """Runs two overlapped rounds and a final one; returns the state's device and residual dtype."""
 
     def activations() -> list[Tensor]:
         return [torch.empty_like(p) for p in model.parameters() for _ in range(4)]
@@ -379,7 +380,7 @@ def _in_little_room(
 
 
 def evening(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Evens out a batch of bands: its time in plain products, and its angle to the host's."""
+    """Measures orthogonalization: its time in plain matmuls, and its cosine to the CPU result."""
     batch, rows, columns = (1, 32, 128) if args["small"] else (32, TILE // BANDS, 4 * TILE)
     X = torch.randn(batch, rows, columns, generator=torch.Generator().manual_seed(0))
     X *= torch.logspace(0, -1, rows)[:, None]
@@ -388,7 +389,7 @@ def evening(rank: int, N: int, args: Args, emit: Emit) -> None:
         there = X.to(device, copy=True)
         half = there.half() if device.type == "cuda" else there
         works = (lambda: orthogonalized(there.clone()), lambda: [half @ half.mT for _ in range(10)])
-        # The least of three, since the first also loads kernels.
+        # Take the fastest of three runs, since the first also loads kernels.
         ms, ten = (min(_timed(work, device, 1)["ms"] for _ in range(3)) for work in works)
         ends = orthogonalized(there)[0].cpu(), orthogonalized(X[:1])[0]
     cosine = float(torch.cosine_similarity(ends[0].flatten(), ends[1].flatten(), 0))
@@ -407,8 +408,8 @@ def _two_rounds(
     rank: int, device: torch.device, d: int, settings: Any,
     measure: Callable[[Callable[[], Any]], dict[str, Any]],
 ) -> list[dict[str, Any]]:  # fmt: skip
-    """Returns what `measure` finds of the first two rounds of a new model."""
-    gc.collect()  # Frees the model before.
+    """Builds a new model, and returns the results of `measure` for its first two rounds."""
+    gc.collect()  # Frees the previous model.
     model, optimizer = _replica(device, d, settings)
     _gradients(model, rank)
     torch.distributed.barrier()  # So that no round waits for the other rank's start.
@@ -416,7 +417,7 @@ def _two_rounds(
 
 
 def _timed(step: Callable[[], Any], device: torch.device, d: int) -> dict[str, Any]:
-    """Returns one step's milliseconds, and the most vectors that it adds to the device's memory."""
+    """Returns a step's milliseconds, and its peak extra device memory in (d,) float32 vectors."""
     cuda = device.type == "cuda"
     if cuda:
         torch.cuda.synchronize(device)
@@ -457,7 +458,7 @@ def _replica(
     device: torch.device, d: int, settings: Any, group: Any = None
 ) -> tuple[nn.Module, tw.LocalSGD]:
     torch.manual_seed(0)
-    # Square matrices, since the default evens out no vector.
+    # Square matrices, since the default method does not orthogonalize vectors.
     count = min(16, d // SMALL)
     side = math.isqrt(d // count)
     model = nn.ParameterList(torch.randn(side, side, device=device) for _ in range(count))

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 MOST = 10_000
 LEARNING = {"lr": 0.1, "batch": 8}
-"""What --lr and --batch are by default."""
+"""The default values of `--lr` and `--batch`."""
 
 
 def simulate(
@@ -199,7 +199,7 @@ def simulate(
     if coding:
         from thinwire.cli.plan.measure import coding_of
 
-        # A round codes one fragment. Where rounds keep ever fewer entries, the middle one counts.
+        # A round compresses one fragment. With sparsity warm-up, time the middle round.
         usual = method["compressor"].in_round(rounds // 2)
         part = Sizes(usual, math.ceil((d or 7850) / shards / fragments))
         compute = coding_of({**method, "compressor": usual}).on(compute, part, shards)
@@ -247,7 +247,7 @@ def simulate(
 
 
 def simulable(exchange: Exchange, sizes: Sizes, N: int, each: int) -> tuple[Exchange, list[str]]:
-    """Returns the exchange to simulate, and why: a master if the default has too many frames."""
+    """Returns the exchange to simulate, and notes. `Auto` becomes `Server` with too many frames."""
     from thinwire.algorithm.exchange import Auto, Server
     from thinwire.local_steps.simulate.run import Method, too_many_frames
 
@@ -260,10 +260,10 @@ def simulable(exchange: Exchange, sizes: Sizes, N: int, each: int) -> tuple[Exch
 
 
 def counted(workers: str) -> int:
-    """Returns the number of workers.
+    """Parses the value of `--workers`.
 
     Raises:
-        ConfigError: it is no number of workers that fit here.
+        ConfigError: the value is not a count, or exceeds `MOST`.
     """
     N = units.count(workers, "16")
     if N > MOST:
@@ -274,10 +274,10 @@ def counted(workers: str) -> int:
 
 
 def learned_with(lr: float | None, batch: int | None, params: str | None) -> dict[str, Any]:
-    """Returns the settings of the local steps; none where frames have a size only.
+    """Returns the learning rate and batch size; empty if only frame sizes are simulated.
 
     Raises:
-        ConfigError: one of them is given there.
+        ConfigError: `--lr` or `--batch` is given together with `--params`.
     """
     given = {"lr": lr, "batch": batch}
     if params is None:
@@ -292,10 +292,10 @@ def learned_with(lr: float | None, batch: int | None, params: str | None) -> dic
 
 
 def by_clock(H: int | None, seconds: str | None) -> HSchedule | None:
-    """Returns the local steps of a round as the options say, or None for the preset's.
+    """Returns the schedule that `--H` or `--seconds` sets; None to keep the preset's schedule.
 
     Raises:
-        ConfigError: both are given.
+        ConfigError: both options are given.
     """
     if seconds is None:
         return H
@@ -312,7 +312,7 @@ def chosen(
     """Returns the preset of that name with the local steps, graph and exchange asked for.
 
     Raises:
-        ConfigError: there is no such preset, graph or exchange, or the preset takes none.
+        ConfigError: the preset, graph or exchange is unknown, or the preset lacks a given option.
     """
     import inspect
 
@@ -406,7 +406,7 @@ def show(result: dict[str, Any], line: Link) -> None:
 
 
 def overlap_of(result: dict[str, Any]) -> str:
-    """Describes the lateness and the fragments of rounds; empty if there are neither."""
+    """Describes the overlap and the fragments of rounds; "" if there are neither."""
     late = f", {result['late']} steps overlapped" if "late" in result else ""
     return late + (f", {result['fragments']} fragments" if "fragments" in result else "")
 
@@ -434,7 +434,7 @@ def _sizes(
 
 
 def mean_steps(H: HSchedule, N: int, rounds: int, compute: Compute) -> float:
-    """Returns the local steps that a worker takes in so many rounds, on average."""
+    """Returns the mean number of local steps that a worker takes in `rounds` rounds."""
     if isinstance(H, int):
         return rounds * H
     steps = [0] * N
@@ -461,7 +461,7 @@ def _training(
 
 ROWS = 16
 ROUNDS = 3
-"""Rounds of the first worker that are drawn, about: more cannot be told apart."""
+"""The approximate number of rounds in the picture. More would be too small to tell apart."""
 SCALES = (("hours", 3600.0), ("minutes", 60.0), ("seconds", 1.0), ("ms", 1e-3))
 BLUE = "#0072B2"
 
@@ -476,11 +476,11 @@ def draw(timeline: Timeline, N: int, result: dict[str, Any], line: Link, file: P
     """Draws the first workers' first rounds into a PNG file.
 
     Args:
-        timeline: what they did.
-        N: workers in all.
-        result: of the run.
-        line: of each worker.
-        file: where to.
+        timeline: the workers' recorded activity.
+        N: the total number of workers.
+        result: the simulation's result.
+        line: the link of each worker.
+        file: the output path.
 
     Raises:
         ConfigError: the file cannot be written.

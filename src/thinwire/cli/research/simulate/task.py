@@ -1,4 +1,4 @@
-"""What the workers of `thinwire simulate` learn: which of ten clouds a point comes from."""
+"""The training task of `thinwire simulate`: classifying points from ten Gaussian clusters."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from thinwire.local_steps.worker.membership import Seat
 INPUTS, CLASSES = 784, 10
 TEST = 1000
 NEAR = 0.09
-"""How far apart the clouds' middles are, so that a softmax regression gets about 95 % right."""
+"""The scale of the cluster centres, at which softmax regression reaches about 95 % accuracy."""
 
 
 class Clouds:
-    """Points of ten normal clouds in 784 dimensions, all drawn anew for each batch.
+    """Ten Gaussian clusters in 784 dimensions, from which every batch samples new points.
 
     Args:
-        seed: of the clouds and of all points.
-        batch: points a worker sees at a step.
+        seed: the seed for the clusters and for all points.
+        batch: the number of points per worker and step.
     """
 
     def __init__(self, seed: int, batch: int) -> None:
@@ -48,7 +48,7 @@ class Clouds:
         return self.middles[labels] + noise, labels
 
     def accuracy(self, params: Tensor) -> float:
-        """Returns the share of test points that these parameters get right, (d,) float32."""
+        """Returns the test accuracy of the flat parameters `params`, (d,) float32."""
         weight = params[: CLASSES * INPUTS].view(CLASSES, INPUTS)
         x, y = self.test
         return float(((x @ weight.T + params[CLASSES * INPUTS :]).argmax(1) == y).float().mean())
@@ -65,25 +65,25 @@ def train(
     on_round: Callable[[int, float, float], None],
     timeline: Timeline | None,
 ) -> tuple[Outcome, dict[str, Any]]:
-    """Trains one model on each worker and returns the traffic and what was learned.
+    """Trains one model per worker, and returns the traffic and the training results.
 
     Args:
-        method: of the workers.
-        what: the same in sizes: how many ranks a worker has, each with a replica and the same
-            points, and how late rounds are.
-        clouds: what they learn.
-        links: one of each.
-        rounds: of each.
-        compute: how long a step takes; its seed is the run's.
-        lr: of the local steps.
+        method: the preset that the workers use.
+        what: the simulator's description of the method, which gives the overlap and the number of
+            ranks per worker. Each of a worker's ranks has a replica and sees the same points.
+        clouds: the data set.
+        links: one link per worker.
+        rounds: the number of rounds per worker.
+        compute: the timing of local steps. Its seed is also the run's seed.
+        lr: the learning rate of the local steps.
         on_round: called after each round of the first worker: number, virtual seconds, accuracy.
-        timeline: takes note of who did what when.
+        timeline: records each worker's activity over time.
 
     Raises:
-        ConfigError: they would send more frames in a round than fit here.
+        ConfigError: a round would have too many frames to simulate.
     """
     N, shards = len(links), what.shards
-    # Before ten thousand models are made.
+    # Check this before building up to ten thousand models.
     check_frames(what, N, compute.seed, each=shards)
     torch.manual_seed(compute.seed)
     start = nn.Linear(INPUTS, CLASSES)
@@ -143,11 +143,11 @@ def train(
 
 
 def whole(site: Sequence[LocalSGD], parts: Sequence[Tensor]) -> Tensor:
-    """Returns what the ranks of a site hold together, (d,) float32, tensor by tensor.
+    """Concatenates the shards of a site's ranks, tensor by tensor, into a (d,) float32 vector.
 
     Args:
-        site: its ranks.
-        parts: what each answers for.
+        site: the optimizers of the ranks that hold one replica together.
+        parts: each rank's shard of the vector.
     """
     if len(site) == 1:
         return parts[0]
