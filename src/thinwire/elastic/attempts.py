@@ -1,30 +1,30 @@
-r"""Rounds of a group whose workers die, return and join: a round is tried until an attempt counts.
+r"""Runs rounds in a group whose workers fail, return and join, retrying until an attempt counts.
 
     quorum -> meet -> workers at the same round, local steps done: exchange -> all done? -> commit
                  \-> the others: wait, then receive the state of one of them
 
-Start with `rounds` and `_in_quorum`. They are coroutines like every round, so a simulation that
-breaks them at each of their yields runs this code.
+Start reading at `rounds` and `_in_quorum`. Like all rounds they are coroutines, so a simulation can
+run this same code and interrupt it at every yield.
 
-An attempt counts as soon as one worker has committed it. No worker commits it before all that took
-part have confirmed that they have its result, so each of them knows what it sent. What a worker
-sent is subtracted from its residual exactly in the attempts that count: each update counts once. A
-worker that committed a round and lost its connections at once may find that the others have
-repeated the round, not knowing; it then adds its update back to its residual.
+An attempt counts as soon as one worker has committed it. No worker commits before all participants
+have confirmed that they have the result, so every participant knows which update it sent. That
+update is subtracted from the worker's residual exactly in the attempts that count, so each update
+counts once. A worker that loses its connections right after committing may find that the others,
+unaware of the commit, have repeated the round. It then adds its update back to its residual.
 
-The worker that is furthest leads: the most rounds, then the latest quorum that met on that history.
-A worker that is behind, or new, receives the state after the round that the others are running, so
-that it has the same local steps ahead of it as they. With the state before that round it would be
-behind again once it is ready.
+The most advanced worker leads: the one with the most rounds, then with the latest quorum on that
+history. A new or lagging worker receives the state after the round that the others are running, so
+that it has the same local steps ahead of it. With the state from before that round, it would lag
+again by the time it was ready.
 
-Where several ranks hold a replica together, their site is one worker. Each rank runs the coroutines
-for its part of the model, with its counterparts in the other sites, and a failure on one rank fails
-the whole site. So the ranks of a site ask for a quorum together, reach the same decision, and
-commit a round or receive a state together.
+A site, whose ranks hold one replica together, is one worker. Each rank runs the coroutines for its
+part of the model, with its counterparts in the other sites, and a failure on one rank fails the
+whole site. So the ranks of a site ask for a quorum together, reach the same decision, and commit a
+round or receive a state together.
 
-A round needs more than half of the configured N, and each worker checks this itself. With exactly
-half, one half that loses the lighthouse during a round would finish the round, while the lighthouse
-makes a new quorum of the other half: both would continue.
+A round needs more than half of the configured N, and each worker checks this itself. If exactly
+half were enough, a half that loses the lighthouse during a round would finish the round, while the
+lighthouse forms a new quorum from the other half. Both halves would continue.
 
 torchft's own vote covers one worker, and its checkpoints are pickles over HTTP. Neither is used.
 """
@@ -84,22 +84,22 @@ from thinwire.transport.ranks.base import Recv, Send, sendrecv
 LOG = logging.getLogger("thinwire")
 Mean = Literal["quorum", "configured"]
 FRAMES_REFUSED = 5
-"""Broken frames in a row after which it can be no accident, and the error is raised."""
+"""The number of consecutive corrupt frames that rules out chance, so that the error is raised."""
 
 
 class Elastic(Group):
-    """One worker's part in a group whose workers come and go.
+    """One worker's membership in a group whose workers can join and leave.
 
-    It has the coroutines of its rounds; a subclass carries out what they ask for, in `drive`.
+    This class provides the coroutines for rounds. A subclass serves their requests in `drive`.
 
     Args:
-        N: the most workers the group can have; a site of several ranks is one worker.
-        min_replicas: the fewest workers that run a round: more than half of N, so that of a split
-            network at most one half continues; by default the smallest such number.
-        mean: "quorum", the default, takes the mean over the n workers that took part in a round,
-            each with the weight 1/n. "configured" takes it over N: each keeps the weight 1/N, and a
-            round of few workers moves the anchor less.
-        name: this worker's name: unique in the group, and the same when the worker returns.
+        N: the maximum number of workers. A site of several ranks counts as one worker.
+        min_replicas: the minimum number of workers in a round. It must exceed half of N, so that at
+            most one side of a network partition continues. Defaults to the smallest such number.
+        mean: "quorum", the default, averages over the n workers that took part in a round, each
+            with weight 1/n. "configured" averages over N: each worker keeps the weight 1/N, so a
+            round with few workers moves the global model less.
+        name: this worker's name, which must be unique in the group and the same when it returns.
 
     Raises:
         ConfigError: with this min_replicas both halves of a split network could continue.
@@ -137,7 +137,7 @@ class Elastic(Group):
 
     @abstractmethod
     def drive(self, coroutine: ElasticCoroutine[Any], worker: Worker) -> None:
-        """Carries out the requests of one of this worker's coroutines, to its end."""
+        """Runs one of this worker's coroutines to completion, serving its requests."""
 
     def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
         members = Membership(Alone(), size=self.N, fixed=False, catches_up=True)
@@ -155,10 +155,10 @@ class Elastic(Group):
             self.broken = TransportError("it joins again")
         self._joined = True
         self.drive(self.joining(worker), worker)
-        host.make_room()  # No round needs the memory in which the model has arrived.
+        host.make_room()  # Rounds do not need the memory in which the model was received.
 
     def run(self, round: Round) -> CommCoroutine[None]:
-        # Each quorum has other connections, so the worker's own transport carries nothing.
+        # Each quorum has its own connections, so the worker's own transport carries nothing.
         self.drive(self.rounds(round.worker, round), round.worker)
         yield from ()
 
@@ -168,7 +168,7 @@ class Elastic(Group):
             self.drive(self.leaving(worker), worker)
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
-        """Continues from loaded weights; the next quorum compares them with the others'."""
+        """Adopts weights that the program has loaded; the next quorum compares workers' models."""
         if change.names != worker.spans.names:
             super().model_changed(worker, change, fresh)
         self._note_change(change.described(worker.spans.names))
@@ -180,7 +180,7 @@ class Elastic(Group):
         self.broken = self.broken or TransportError("the program has changed its model")
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
-        """Takes the exact mean with the workers of the next quorum that end in the same way."""
+        """Averages loaded weights exactly with the next quorum's workers that also loaded some."""
         infos = [{"any": written}]
         if worker.site.size > 1:
             infos = worker.run_coroutine(all_in_site(infos[0], worker.site, worker.at_site))
@@ -224,18 +224,18 @@ class Elastic(Group):
             raise ConfigError(f"{exchange!r} cannot be elastic: {why}. Use the default, Auto()")
 
     def record(self, worker: Worker) -> StateTransfer:
-        """Returns all that a worker that is behind needs to receive."""
+        """Returns the complete state that a lagging worker needs in order to catch up."""
         return StateTransfer.of(worker, self.standing.history.to_json())
 
     def adopt(
         self, worker: Worker, record: ReceivedState, round: Round | None
     ) -> CommCoroutine[None]:
-        """Takes the group's state; an update that no committed round holds goes into the residual.
+        """Adopts the group's state; an update that no round has committed goes into the residual.
 
         Args:
-            worker: the worker that is behind, or new.
+            worker: the lagging or new worker.
             record: the group's state.
-            round: the worker's round, whose local steps nobody has received; None if it has none.
+            round: the worker's round, whose update no other worker has received; or None.
         """
         history, books = History.from_json(record.history), worker.settings.ledger
 
@@ -265,15 +265,15 @@ class Elastic(Group):
         yield from catch_up(worker, round, record, history.round, settle)
 
     def _is_stale(self, history: History) -> bool:
-        # Another process under this name has sent updates since this residual was saved: part of it
-        # is in them.
+        # The residual is stale if another process with this name has sent updates since it was
+        # saved, because those updates already contain part of it.
         last = history.last_of(self.name)
         known = [t for t in self.standing.attempts if t.round == last]
         took_part = any(t.generation == history.decided(last) for t in known)
         return last >= self.standing.history.round and not took_part
 
     def attempt(self, round: Round, tried: PendingRound) -> Attempt:
-        """Returns the record of what this worker has sent in an attempt that is not committed."""
+        """Returns the record of the update that this worker sent in an uncommitted attempt."""
         assert tried.exchanged is not None  # An elastic group skips no round.
         sent = Sent.of(tried.exchanged, round.part.entries, round.worker.settings.exchange)
         return Attempt(round.worker.round, self._generation, sent, tried.entry)
@@ -285,14 +285,14 @@ class Elastic(Group):
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
         """Returns the state from which a worker that has just joined continues after a restart.
 
-        If the group is at least as far as the saved state, that is the group's state, with the
-        saved residual if this worker has sent nothing since. If the group is behind, its next
-        meeting continues from the worker that is furthest.
+        If the group has reached the saved round, this is the group's state, with the saved residual
+        if this worker has sent nothing since. If the group is behind, its next quorum continues
+        from the most advanced worker.
 
         Args:
             worker: a worker that has taken no local step since it joined.
-            state: the round state that it saved.
-            saved: its whole `state_dict`.
+            state: the worker's saved round state.
+            saved: the worker's whole saved `state_dict`.
         """
         was, now = History.from_json(saved[GROUP]), self.standing.history
         if was.round > now.round:
@@ -330,7 +330,7 @@ class Elastic(Group):
 
     def leaving(self, worker: Worker) -> ElasticCoroutine[None]:
         """Meets the others once more, so that workers that are behind receive the final state."""
-        # Asks for a new quorum: in the present one the others could take this worker for ready.
+        # Ask for a new quorum, since in the current one the others could consider this one ready.
         self.broken = self.broken or TransportError("it is leaving")
         yield from self._until_done(worker, None, leaving=True)
 
@@ -364,13 +364,13 @@ class Elastic(Group):
                 )
                 failed, waiting = error, False
             except BaseException as error:
-                # Whatever it is, the others may be exchanging messages with this worker: the next
-                # quorum needs new connections.
+                # After any error, the others may still be exchanging messages with this worker, so
+                # the next quorum needs new connections.
                 self.broken = error if isinstance(error, Exception) else None
                 raise
 
     def _agree_in_site(self, worker: Worker) -> ElasticCoroutine[None]:
-        """Raises a ConfigError on all ranks of a site if their settings of the group differ."""
+        """Raises a ConfigError on all ranks of a site if their group settings differ."""
         if worker.site.size == 1:
             return
         own = {"name": self.name, **self.settings()}
@@ -384,7 +384,7 @@ class Elastic(Group):
                 )
 
     def _ask(self, worker: Worker, ask: QuorumRequest) -> ElasticCoroutine[QuorumRank]:
-        """Returns a place in a quorum: the same one for all ranks of this site.
+        """Requests a quorum, and returns this worker's rank in it, which its whole site shares.
 
         Raises:
             TransportError: a rank of this site could not connect.
@@ -395,7 +395,7 @@ class Elastic(Group):
             assert isinstance(place, QuorumRank)
             return place
         at = replace(worker.at_site, round=0)
-        # Finds out now whether a rank of this site is gone: the other sites would wait for it.
+        # Detect a lost rank of this site now, since the other sites would wait for it.
         own = {"round": history.round, "stamp": history.stamp, "last": _listed(history.last)}
         infos = yield from on_subgroup(all_in_site(own, site, at), ())
         for rank, info in enumerate(infos):
@@ -474,7 +474,7 @@ class Elastic(Group):
     def _end_together(
         self, worker: Worker, ending: tuple[int, ...], rank: int
     ) -> ElasticCoroutine[bool]:
-        """Gives the workers that end with loaded weights their mean; returns whether this does."""
+        """Averages the loaded weights of the `ending` workers; returns whether `rank` is one."""
         if rank in ending:
             place = RankInGroup(ending.index(rank), len(ending), self._generation[1])
             yield from on_subgroup(take_written(worker, True, place), ending)
@@ -496,8 +496,8 @@ class Elastic(Group):
         )
         decision = decide(hellos, fingerprint, self.N)
         if worker.site.size > 1:
-            # Each rank has received hellos from its counterparts alone. For other parts of the
-            # model the decision may differ.
+            # Each rank has only received its counterparts' hellos, so the decisions for other parts
+            # of the model may differ.
             all_of_site = all_in_site(decision.to_json(), worker.site, worker.at_site)
             decision = merged((yield from on_subgroup(all_of_site, everyone)))
         if place.rank in decision.problems:
@@ -533,7 +533,7 @@ class Elastic(Group):
         def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
             self.standing = self.standing.add(self.attempt(round, tried))
             firsts = yield from worker.fail_together(_all_done(worker.round, place, first))
-            # All that took part have confirmed that they have the result: this attempt counts.
+            # All participants have confirmed that they have the result, so this attempt counts.
             self.standing, self._changed = self.standing.commit(self._generation, names), ""
             if worker.members.is_first:
                 warn_of_twins({names[other]: checksum for other, checksum in firsts.items()})
@@ -559,7 +559,7 @@ class Elastic(Group):
 
 
 def receive_state(like: StateTransfer, run: int, giver: int) -> CommCoroutine[ReceivedState]:
-    """Returns the state that worker `giver` sends, in the shapes of `like`."""
+    """Receives the state from worker `giver`, with the shapes of `like`."""
     host.make_room()
     (frame,) = yield from sendrecv((), (Recv(giver, like.max_bytes),))
     return like.unseal(frame, run, giver)
@@ -570,11 +570,11 @@ def _all_done(round: int, place: RankInGroup, first: int | None) -> CommCoroutin
 
     Args:
         round: the round's number.
-        place: this worker's place in the attempt.
-        first: the checksum of this worker's update, if that is its first one.
+        place: this worker's rank and group size in the attempt.
+        first: the checksum of this worker's update if this is its first update, else None.
 
     Returns:
-        These checksums, by rank.
+        The checksums of the workers' first updates, by rank.
     """
     (rank, n, run), most = place, HEADER + 4
     others = [other for other in range(n) if other != rank]

@@ -1,8 +1,8 @@
-"""Which attempt of each round counts, and what a worker sent in those it took part in.
+"""Tracks which attempt of each round counts, and the updates that a worker sent in its attempts.
 
-A round may be tried more than once, each time by another generation of the group, and one attempt
-counts in the end. What a worker sent is subtracted from its residual exactly in the attempts that
-count. So each update counts once, whatever failed in between.
+A round may be tried more than once, each time by a different generation of the group, and one
+attempt counts in the end. A worker's sent update is subtracted from its residual exactly in the
+attempts that count. So each update counts once, whatever failed in between.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Term:
 
 @dataclass(frozen=True)
 class History:
-    """Which generation's attempt of each round counts.
+    """Records which generation's attempt counts for each round.
 
     Args:
-        round: rounds done.
-        terms: the generations that completed them, in order.
+        round: the number of completed rounds.
+        terms: the generations that completed those rounds, in order.
         stamp: the number of the last generation that met on this history.
 
     Example:
@@ -107,7 +107,7 @@ class History:
 
     @staticmethod
     def from_json(data: Any) -> History:
-        """Returns what `to_json` wrote.
+        """Builds a history from the output of `to_json`.
 
         Raises:
             FrameError: `data` was not written by `to_json`.
@@ -124,12 +124,12 @@ class History:
 
 @dataclass(frozen=True, eq=False)
 class Sent:
-    """What an attempt takes out of a worker's residual, kept to undo it or to make up for it.
+    """The update that an attempt subtracts from a residual, kept to undo or redo that subtraction.
 
     Args:
-        entries: the part of the model that the round moved.
-        what: the round's outcome without the other workers' updates. If the exchange computes
-            with whole vectors: u minus the new residual, float32.
+        entries: the slice of the model that the round updated.
+        what: the round's outcome without the other workers' updates. For an exchange that works on
+            whole vectors, it is u (delta + residual) minus the new residual, in float32.
     """
 
     entries: slice
@@ -137,7 +137,7 @@ class Sent:
 
     @staticmethod
     def of(done: Exchanged, entries: slice, exchange: Exchange) -> Sent | None:
-        """Returns what a round has sent before it is applied; None if there is no residual."""
+        """Records a round's sent update before it is applied; None if there is no residual."""
         before, result = done.state.exchange_state, done.result
         if "residual" not in before:
             return None
@@ -148,7 +148,7 @@ class Sent:
         return Sent(entries, Outcome(Pending(host.empty(0)), own, result.ctx))
 
     def subtract_from(self, residual: Tensor) -> None:
-        """Subtracts it from a residual that holds u, with the same bits as the round itself."""
+        """Subtracts the sent update from a residual that holds u, bit for bit as the round does."""
         own = residual[self.entries]
         if isinstance(self.what, Tensor):
             own.sub_(self.what)
@@ -157,7 +157,7 @@ class Sent:
             tile.update_residual(Pending(own, own, decay=0.0))
 
     def add_to(self, residual: Tensor) -> None:
-        """Puts it back into a residual from which the round has taken it."""
+        """Adds the sent update back to a residual from which the round has subtracted it."""
         own = residual[self.entries]
         if isinstance(self.what, Tensor):
             own.add_(self.what)
@@ -166,20 +166,20 @@ class Sent:
         for tile in self.what.tiles():
             result, piece = tile.result, own[tile.low : tile.high]
             add(piece, tile.sent, result.share * result.times)
-            # The owner of a segment has also kept what others sent to it, and they put that back.
+            # A segment's owner also kept the others' contributions, which they add back themselves.
             for other in filter(None, result.addends):
                 add(piece, tile.entries[other], -result.share)
 
 
 @dataclass(frozen=True, eq=False)
 class Attempt:
-    """What this worker sent in one attempt of a round, kept until it is certain which one counts.
+    """This worker's record of one attempt of a round, kept until it is known which attempt counts.
 
     Args:
         round: the round number.
         generation: the generation that made the attempt.
-        sent: what it has sent; None where there is no residual to subtract it from.
-        entry: what the attempt adds to the ledger, if there is one.
+        sent: the sent update; None if there is no residual to subtract it from.
+        entry: the attempt's ledger entry, if there is a ledger.
         counted: whether `sent` is subtracted from the residual.
     """
 
@@ -192,18 +192,18 @@ class Attempt:
 
 @dataclass(frozen=True, eq=False)
 class AttemptLog:
-    """One worker's knowledge of the attempts of rounds.
+    """One worker's view of the group's history, with its own recent attempts.
 
     Args:
         history: which attempts count, as far as this worker knows.
-        attempts: its own, of the last round that counts and since.
+        attempts: this worker's attempts of the last committed round and of later rounds.
     """
 
     history: History = field(default_factory=History)
     attempts: tuple[Attempt, ...] = ()
 
     def add(self, attempt: Attempt) -> AttemptLog:
-        """Returns the log with one more attempt, of which it is not known yet whether it counts."""
+        """Returns the log with one more attempt, whose outcome is not known yet."""
         return replace(self, attempts=(*self.attempts, attempt))
 
     def commit(self, generation: TermId, names: tuple[str, ...]) -> AttemptLog:
@@ -217,14 +217,14 @@ class AttemptLog:
         return AttemptLog(self.history.after(generation, names), attempts)
 
     def move(self, to: History, residual: Tensor | None, books: Ledger | None) -> AttemptLog:
-        """Returns the log of a worker that takes over others' history, and corrects its residual.
+        """Adopts the other workers' history, corrects the residual, and returns the new log.
 
-        What it sent in attempts that count there is subtracted from its residual; what it sent in
-        attempts that do not is added back.
+        Updates from attempts that count in that history are subtracted from the residual. Updates
+        from attempts that do not count are added back.
 
         Args:
             to: the others' history.
-            residual: (d,) float32, with all that is not counted; None without feedback.
+            residual: (d,) float32, holding all uncounted updates; None without error feedback.
             books: this worker's ledger, if it has one.
         """
         attempts = [replace(t, counted=to.decided(t.round) == t.generation) for t in self.attempts]
@@ -233,7 +233,7 @@ class AttemptLog:
             for new, old in zip(attempts, self.attempts, strict=True)
             if new.counted != old.counted
         ]
-        # Those that are undone come first: an attempt that counts was made from the whole of u.
+        # Undo attempts first, since an attempt that counts was computed from all of u.
         for t in sorted(changed, key=lambda t: t.counted):
             if residual is not None and t.sent is not None:
                 (t.sent.subtract_from if t.counted else t.sent.add_to)(residual)
@@ -243,7 +243,7 @@ class AttemptLog:
 
 
 def _settled(entry: Entry, in_residual: bool) -> Entry:
-    """Returns what an attempt that counts adds to a ledger that already holds its update."""
+    """Returns the entry of a counted attempt for a ledger that already holds its update."""
     nothing = entry.updates * 0
     return Entry(
         nothing, entry.applied, nothing if in_residual else entry.forgotten - entry.updates

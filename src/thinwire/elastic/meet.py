@@ -1,4 +1,4 @@
-"""A quorum: how a worker asks for one, the handshake in it, and what all its workers decide."""
+"""Quorum requests, the handshake within a quorum, and the decision that its workers share."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from thinwire.transport.ranks.base import CommStep, Recv, Send, sendrecv
 
 R = TypeVar("R")
 MEET_PART = 0xFFE0
-"""The part number of the messages in which a quorum's workers report how far they are."""
+"""The part number of the messages in which a quorum's workers report their progress."""
 DONE_PART = 0xFFE2
 """The part number of the messages that confirm that a worker has the round's result."""
 
 
 @dataclass(frozen=True)
 class QuorumRequest:
-    """Asks for a quorum: the workers that are there now, and this worker's place among them.
+    """A request for a quorum of the currently available workers, and for this worker's rank in it.
 
     Args:
         failed: why the last quorum broke; the next one then uses new connections.
-        waiting: whether this worker can do nothing before another one comes.
+        waiting: whether this worker cannot continue until another worker joins.
         leaving: whether to give up after the deadline, since this worker is leaving.
     """
 
@@ -45,7 +45,7 @@ class QuorumRank:
     Args:
         rank: this worker's rank in the quorum.
         size: the number of workers; 0 if this one is leaving and the others are gone.
-        fresh: whether this is another quorum than the last, with new connections.
+        fresh: whether this quorum differs from the previous one, and has new connections.
     """
 
     rank: int
@@ -59,7 +59,7 @@ ElasticCoroutine = Generator[ElasticOp, ElasticResult, R]
 
 
 def forget_frames(error: Exception) -> None:
-    """Frees an error's stack frames: they keep the old group alive, and others wait for its end."""
+    """Frees an error's stack frames, which keep the old group alive while peers await its end."""
     error.__traceback__ = error.__cause__ = error.__context__ = None
 
 
@@ -69,8 +69,8 @@ def on_subgroup(
     """Runs a coroutine among some workers of a quorum, renumbered from 0 in the quorum's order.
 
     Args:
-        coroutine: of a round.
-        members: their ranks in the quorum, ascending.
+        coroutine: a coroutine of a round.
+        members: the quorum ranks of the participating workers, in ascending order.
 
     Example:
         >>> from thinwire.transport.ranks.base import Send, sendrecv
@@ -111,16 +111,16 @@ def on_subgroup(
 
 @dataclass(frozen=True)
 class Decision:
-    """What a quorum's workers decide from their hellos; each of them decides the same.
+    """The decision that every worker of a quorum derives identically from the handshake messages.
 
     Args:
-        generation: this quorum's number and fingerprint, unlike any before it in this history.
-        leader: the worker that is furthest.
-        up_to_date: the workers that are as far as the leader.
-        members: those of them whose local steps are done.
-        names: of all workers, in rank order.
-        problems: by rank, why that worker cannot take part.
-        diverged: the workers that are as far as the leader, but hold different bits.
+        generation: this quorum's number and fingerprint, which are unique in this history.
+        leader: the rank of the most advanced worker.
+        up_to_date: the workers that have the same history and model as the leader.
+        members: the up-to-date workers that have finished their local steps.
+        names: the names of all workers, in rank order.
+        problems: the reasons why workers cannot take part, by rank.
+        diverged: the workers that have the leader's history, but hold different bits.
         ending: the workers that end training with weights that their programs have loaded.
     """
 
@@ -139,10 +139,10 @@ class Decision:
 
 
 def merged(decisions: Sequence[dict[str, Any]]) -> Decision:
-    """Returns a site's decision from those of its ranks, each made with its counterparts.
+    """Merges the decisions that a site's ranks reached with their counterparts into one.
 
     Args:
-        decisions: what `Decision.to_json` returned on each rank of the site.
+        decisions: the result of `Decision.to_json` on each rank of the site.
 
     Example:
         >>> one = Decision((3, 9), 1, (0, 1, 2), (1, 2), ("a", "b", "c"), {}, ())
@@ -200,14 +200,14 @@ def quorum_handshake(
 
 
 def decide(hellos: Sequence[dict[str, Any]], fingerprint: int, N: int) -> Decision:
-    """Returns what all workers of a quorum decide from its hellos.
+    """Derives a quorum's decision from its workers' handshake messages (hellos).
 
-    The worker that is furthest leads: the most rounds, then the latest quorum in its history.
+    The most advanced worker leads: the one with the most rounds, then with the latest quorum.
 
     Args:
-        hellos: of all workers, in rank order.
+        hellos: the hellos of all workers, in rank order.
         fingerprint: the checksum of the hellos.
-        N: the most workers the group may have.
+        N: the maximum number of workers in the group.
 
     Example:
         >>> one = {"name": "a", "round": 3, "stamp": 2, "last": [2, 5], "start": "x", "ready": True}
@@ -219,7 +219,7 @@ def decide(hellos: Sequence[dict[str, Any]], fingerprint: int, N: int) -> Decisi
     changed = [r for r, h in enumerate(hellos) if h.get("changed")]
 
     def precedence(r: int) -> tuple[int, ...]:
-        # A change by the program counts only if all workers that have trained on have made it.
+        # A change by the program counts only if all workers that kept training have made it.
         trusted = (not hellos[r]["ready"], r in changed) if changed else ()
         return -hellos[r]["round"], -hellos[r]["stamp"], *trusted, r
 

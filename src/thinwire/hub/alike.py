@@ -1,4 +1,4 @@
-"""What a hub finds by comparing workers: frozen weights that differ, and data that does not."""
+"""Compares a hub's workers to detect mismatched frozen weights and identical training data."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from thinwire.local_steps.worker.model_files import KNOWN
 LOG = logging.getLogger("thinwire.hub")
 FILE = "frozen.json"
 FILES = "files.json"
-"""What the first worker sent for an export: the config of its model, or of its adapters."""
+"""The file that stores the first worker's model or adapter config, for `thinwire export`."""
 MOST = 1024
-"""How many first updates a hub remembers, and how many layouts of frozen weights."""
+"""The maximum number of first updates, and of frozen-weight layouts, that a hub remembers."""
 
 
 class Alike:
-    """Compares each worker with those that came before it.
+    """Compares each worker with the workers that joined before it.
 
     Args:
-        folder: the hub's state, where the hashes of frozen weights are kept across restarts.
+        folder: the hub's state folder, which keeps the hashes of frozen weights across restarts.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -52,16 +52,16 @@ class Alike:
             )
 
     def check_frozen(self, worker: str, frozen: Any) -> None:
-        """Refuses a worker whose frozen weights have other values than the first worker's.
+        """Rejects a worker whose frozen weights differ from the first worker's.
 
         Only weights of the same names, shapes and dtypes can be compared.
 
         Args:
-            worker: its name.
-            frozen: what it sent: hashes of their layout and of their values, or None.
+            worker: the worker's name.
+            frozen: the worker's hashes of the layout and the values of its frozen weights, or None.
 
         Raises:
-            Rejected: they differ.
+            Rejected: the values of the frozen weights differ.
         """
         if not (isinstance(frozen, list) and len(frozen) == 2):
             return
@@ -82,7 +82,7 @@ class Alike:
             )
 
     def keep_files(self, files: Any) -> None:
-        """Keeps what a worker sent for `thinwire export`, unless an earlier one has."""
+        """Saves a worker's config files for `thinwire export`, unless some are already saved."""
         file = self._file.with_name(FILES)
         if files and not file.exists():
             try:
@@ -91,7 +91,7 @@ class Alike:
                 log_warning("cannot-write", "%s cannot be written: %s", file, error, log=LOG)
 
     def note_update(self, worker: str, frame: Bytes) -> None:
-        """Warns if a worker's first update is identical to that of another."""
+        """Warns if a worker's first update is identical to another worker's first update."""
         if address_of(frame).round:
             return
         checksum = crc32(memoryview(frame)[HEADER:])
@@ -101,7 +101,7 @@ class Alike:
 
 
 def files_in(folder: Path) -> dict[str, str]:
-    """Returns the files that a hub keeps for an export, by name; a worker chose their content."""
+    """Returns the saved export files by name. Their content was chosen by a worker."""
     try:
         kept = json.loads((folder / FILES).read_bytes())
         return {name: kept[name] for name in KNOWN if isinstance(kept.get(name), str)}

@@ -1,7 +1,7 @@
-"""The hub as a state machine: join, update, leave, tick; no socket, no clock, no file.
+"""The hub as a state machine with join, update, leave and tick events, and no I/O or clock.
 
-The same events in the same order lead to the same bits: the journal relies on that. The vectors of
-the state are changed in place: no hub can afford a copy of d floats at each update.
+The same events in the same order lead to the same bits, which the journal relies on. The state's
+vectors are changed in place, since a hub cannot afford to copy d floats for each update.
 """
 
 from __future__ import annotations
@@ -72,13 +72,13 @@ _LARGEST = 1 << 31
 class Steps:
     """Applies many updates in one pass, if the compressor's frames allow it.
 
-    They do if they name the entries that they send and have a code of fixed width for each. Frames
-    of other compressors are read one by one, and so is any malformed frame.
+    That requires frames that list the indices of their elements and use a fixed-width code for
+    each. Frames of other compressors are read one by one, and so is any malformed frame.
 
     Args:
-        compressor: the frames' operator, with the share that it keeps in their round.
-        spans: the tensors.
-        plain: whether the hub's step is x - sent / divisor.
+        compressor: the frames' compressor, with the density that it has in their round.
+        spans: the layout of the model's tensors.
+        plain: whether the hub's outer step is x - sent / divisor.
     """
 
     def __init__(self, compressor: Compressor, spans: Spans, plain: bool) -> None:
@@ -124,11 +124,11 @@ class Steps:
         It stops at the first frame that is malformed or exceeds `room`. Headers are not read.
 
         Args:
-            x: (d,) float32; a `MarkedVector` also marks the entries that change.
-            frames: of this compressor, which `covers` allows.
-            divisors: what each is divided by.
-            room: the most that the frames' largest magnitudes may add up to.
-            touched: (d,) int64, receives the version in which each entry last changed; or None.
+            x: (d,) float32; a `MarkedVector` also marks the elements that change.
+            frames: frames of this compressor; `covers` must be true.
+            divisors: the divisor of each frame.
+            room: the limit on the sum of the frames' largest magnitudes.
+            touched: (d,) int64, receives the version in which each element last changed; or None.
             version: the model's version after the first frame.
 
         Returns:
@@ -146,7 +146,7 @@ class Steps:
 
 
 def _units(q: Quantizer, at: Layout) -> Tensor | None:
-    """Returns (c, 2) float64: what each scale of a block adds to its low and to its step."""
+    """Returns each block scale's coefficients in the block's offset and step, (c, 2) float64."""
     none, rows = host.empty(0, torch.uint8), []
     for scale in torch.eye(q.scales, dtype=torch.float32, device=host.CPU):
         steps = q.steps(Codes(none, 0, q.width, scale.repeat(max(1, at.n_blocks), 1)), at)
@@ -164,19 +164,19 @@ def stepped(
     state: OuterState,
     reach: MagnitudeBound,
 ) -> tuple[Tensor | None, OuterState] | None:
-    """Applies one update to x in place, by any outer step.
+    """Applies one update to x in place, with any outer step.
 
     Args:
         x: (d,) float32.
-        index: (n,) int64, the entries that the update holds, or None for all.
-        step: (n,) float32, their values, divided.
-        outer: the hub's step.
+        index: (n,) int64, the indices of the update's elements, or None for all.
+        step: (n,) float32, the values of those elements after division.
+        outer: the hub's outer step.
         state: the outer step's state.
-        reach: bounds of the hub's vectors, which already count a plain step.
+        reach: the magnitude bounds of the hub's vectors, which already include a plain step.
 
     Returns:
-        The entries that may have changed, None for all, and the outer state. None, with nothing
-        changed, if an entry would exceed its bound.
+        The indices that may have changed (None for all), and the outer state. If an element would
+        exceed its bound, nothing is changed and the result is None.
     """
     if is_plain(outer):
         subtract(x, index, step)
@@ -194,14 +194,14 @@ def stepped(
 
 @dataclass(slots=True)
 class UpdateRequest:
-    """An update as it arrived.
+    """An update as received from a worker.
 
     Args:
         name: the worker's name.
-        base: the model version that the worker holds, by its own account.
-        frame: its UPDATE frame.
-        now: when it arrived, seconds.
-        layers: the running statistics that came with it; None if the worker wants none back.
+        base: the model version that the worker says it holds.
+        frame: the worker's UPDATE frame.
+        now: the arrival time in seconds.
+        layers: the running statistics sent with the update; None if the worker wants none back.
     """
 
     name: str
@@ -210,9 +210,9 @@ class UpdateRequest:
     now: float
     layers: Layers | None = None
     check: int = field(init=False)
-    """CRC-32 of the frame, from which all other checksums are made."""
+    """The frame's CRC-32, from which all other checksums are derived."""
     share: float | None = None
-    """How much it counts, from 0 to 1, if the hub has a bound; None until that is known."""
+    """The update's weight from 0 to 1 if the hub has a bound; None until it is computed."""
 
     def __post_init__(self) -> None:
         self.check = crc32(self.frame)
@@ -220,13 +220,14 @@ class UpdateRequest:
 
 @dataclass(slots=True)
 class UpdateResult:
-    """What became of an update.
+    """The outcome of an update: the reply to its worker, and the journal records.
 
     Args:
-        reply: the ANCHOR frame for its worker, in parts.
-        record: what the journal must hold before the reply may leave; None where it already does.
+        reply: the ANCHOR frame for the worker, in parts.
+        record: the record that must be in the journal before the reply is sent; None if it already
+            is.
         staleness: the update's staleness.
-        averaged: the record of its running statistics, if any were counted.
+        averaged: the journal record of the update's running statistics, if any were averaged in.
     """
 
     reply: tuple[Bytes, ...]
@@ -236,10 +237,10 @@ class UpdateResult:
 
 
 def is_awaited(request: UpdateRequest, member: Member, run: int, version: int) -> bool:
-    """Whether a frame is intact, and its worker's next update.
+    """Whether a frame is intact and is its worker's next update.
 
     Args:
-        request: what arrived.
+        request: the received update.
         member: the worker that sent it.
         run: the fingerprint of this hub's run.
         version: the version of this hub's model.
@@ -250,15 +251,15 @@ def is_awaited(request: UpdateRequest, member: Member, run: int, version: int) -
     head = checked_head(Kind.UPDATE, run, member.sequence, member.number, 0, n)
     if not frame.startswith(head):
         return False
-    # The header's checksum is of the frame without that checksum. CRC-32 is linear, so it follows
-    # from the whole frame's checksum and the difference of the two headers.
+    # The header's checksum covers the frame without the checksum field. CRC-32 is linear, so it
+    # follows from the whole frame's checksum and the difference of the two headers.
     start = frame[:HEADER]
     own = crc32_combine(crc32(head) ^ crc32(start), request.check, n)
     return own == int.from_bytes(start[CHECKED:], "little")
 
 
 def repeats(frame: bytes, member: Member) -> bool:
-    """Whether a frame has the number of an update that the hub has answered already."""
+    """Whether a frame has the sequence number of an update that the hub has already answered."""
     try:
         return address_of(frame).round < member.sequence
     except FrameError:
@@ -266,16 +267,16 @@ def repeats(frame: bytes, member: Member) -> bool:
 
 
 def validate(request: UpdateRequest, member: Member, run: int, version: int) -> int:
-    """Returns the sequence number of a worker's frame: the next one, or the last one again.
+    """Validates a frame's sequence number and returns it: the next number, or the last one again.
 
     Args:
-        request: what arrived.
+        request: the received update.
         member: the worker that sent it.
         run: the fingerprint of this hub's run.
         version: the version of this hub's model.
 
     Raises:
-        Rejected: it is of another run, replayed, too early, or no frame.
+        Rejected: the frame is malformed, replayed, too early, or from another run.
     """
     name = request.name
     try:
@@ -323,14 +324,14 @@ def read_step(
     """Returns (index, sent / divisor, its largest magnitude) of a finite update.
 
     Args:
-        name: its worker's name.
+        name: the name of the update's sender.
         frame: an UPDATE frame.
-        where: the address that it must have.
-        divisor: what it is divided by.
-        ctx: the agreed operator, tensors and seed.
+        where: the address that the frame must have.
+        divisor: the number by which the update is divided.
+        ctx: the run's compressor, tensor layout and seed.
 
     Raises:
-        Rejected: its bytes are no such message, or hold a NaN or an infinity.
+        Rejected: the frame is malformed, or contains a NaN or an infinity.
     """
     try:
         if peek_kind(frame) == Kind.ALARM:
@@ -363,23 +364,23 @@ def infinite(name: str, member: Member) -> Rejected:
 
 
 TOGETHER, TOGETHER_BYTES = 64, 1 << 24
-"""The most updates applied in one pass, and their bytes. A refused one starts a new pass."""
+"""The maximum updates and bytes that one pass applies. A rejected update starts a new pass."""
 T = TypeVar("T")
 
 
 @dataclass
 class Core:
-    """Applies workers' updates to the hub's state and makes the replies.
+    """Applies workers' updates to the hub's state and builds the replies.
 
     Args:
-        exchange: the rules.
-        compressor: the operator of the workers' messages.
-        spans: the tensors.
+        exchange: the hub's rules for applying updates and replying.
+        compressor: the compressor of the workers' updates.
+        spans: the layout of the model's tensors.
         seed: the run's seed.
         run: the run's fingerprint.
-        state: what it starts from.
+        state: the initial state, which is changed in place.
         timeout: seconds of silence after which a worker is lost.
-        most_live: workers that may be live at once.
+        most_live: the maximum number of live workers.
         influence: limits how much each worker's updates count; None to count all in full.
     """
 
@@ -423,7 +424,7 @@ class Core:
 
     @property
     def room(self) -> float:
-        """How many workers' residuals there is memory for; infinite if the hub keeps none."""
+        """The number of per-worker residuals that fit in memory; infinite if the hub keeps none."""
         return self._reply_builder.room
 
     def join(
@@ -434,8 +435,8 @@ class Core:
         Args:
             name: the worker's name.
             weight: the worker's weight.
-            now: seconds.
-            owner: the name in its certificate, if the hub accepts only some names.
+            now: the current time in seconds.
+            owner: the name in the worker's certificate, if the hub accepts only some names.
 
         Raises:
             Rejected: the hub is full.
@@ -462,14 +463,14 @@ class Core:
         return frame
 
     def lay_out(self, layout: StatisticsLayout | None) -> Record | None:
-        """Adopts a worker's layout of statistics if the hub has none; then returns its record."""
+        """Adopts a worker's statistics layout if the hub has none, and returns a journal record."""
         if layout is None or self.state.statistics.layout:
             return None
         self.state.statistics = HubStatistics(layout)
         return LaidOut(layout).record()
 
     def statistics(self, sequence: int) -> bytes:
-        """Returns the frame with the hub's running statistics, behind its reply to that update."""
+        """Returns the frame of running statistics that follows the reply to update `sequence`."""
         held = self.state.statistics
         return seal_layers(held.layers, held.sizes, self.run, sequence, HUB)
 
@@ -491,7 +492,7 @@ class Core:
     def updates(self, batch: Sequence[UpdateRequest]) -> list[UpdateResult | Rejected]:
         """Applies updates in order and returns a result for each; a refused one changes nothing.
 
-        The model's bits, the replies and the records are the same as if each came alone.
+        The model's bits, the replies and the records are the same as with one call per update.
         """
         answers: list[UpdateResult | Rejected] = []
         while len(answers) < len(batch):
@@ -507,7 +508,7 @@ class Core:
         return answers
 
     def replay(self, record: bytes) -> None:
-        """Applies a record of the journal again, with the result that it had then.
+        """Replays a journal record, with the same result as when it was first applied.
 
         Raises:
             ConfigError: an earlier record is missing.
@@ -548,7 +549,7 @@ class Core:
             )
 
     def _ready(self, batch: Sequence[UpdateRequest]) -> list[tuple[UpdateRequest, Member, Updated]]:
-        """Returns the batch's first updates that can be applied in one pass, bodies unchecked.
+        """Returns the leading updates that one pass can apply, without checking their bodies.
 
         The reply to each is the same as if the later ones had not arrived.
         """
@@ -560,7 +561,7 @@ class Core:
             if member is None or not member.live or member.number in numbers:
                 break
             if ready and self._steps_of(member) is not self._steps_of(ready[0][1]):
-                break  # Its frame keeps another share of the entries.
+                break  # This frame has a different density.
             self.last_seen[request.name] = request.now
             if not is_awaited(request, member, self.run, s.version):
                 break
@@ -584,7 +585,7 @@ class Core:
         return ready
 
     def _steps_of(self, member: Member) -> Steps:
-        """Returns what reads a member's next update, whose share depends on the member's round."""
+        """Returns the `Steps` for a member's next update, whose density depends on its round."""
         return self._steps[bisect_right(self._changes, member.sequence) - 1]
 
     def _together(
@@ -592,7 +593,7 @@ class Core:
     ) -> Iterator[tuple[T, Member, Updated]]:
         """Applies updates with finite divisors, up to the first that has to be refused.
 
-        Yields each as soon as it is counted. The later ones are applied by then, but not counted.
+        Yields each update once it is counted. Later updates are applied by then, but not counted.
         """
         if not ready:
             return
@@ -633,7 +634,7 @@ class Core:
         return UpdateResult(reply, update.record(), update.staleness, averaged)
 
     def _divisor(self, member: Member, staleness: int) -> float:
-        """Returns what an update is divided by; infinite if it is refused as too stale."""
+        """Returns an update's divisor, which is infinite if the update is refused as too stale."""
         factor = self.exchange.staleness.factor(staleness)
         counting = self.exchange.counting
         total = self.members.weight() if self._by_weight else 0.0
@@ -641,7 +642,7 @@ class Core:
         return divisor / factor if factor else inf
 
     def _share(self, influence: Influence, member: Member, request: UpdateRequest) -> float:
-        """Returns how much an update counts, from 0 to 1; raises a Rejected if it is malformed."""
+        """Returns an update's weight, from 0 to 1; raises `Rejected` if the update is malformed."""
         if request.share is not None:
             return request.share
         length = self._steps_of(member).norm(request.frame) if self._batched else None
@@ -653,7 +654,7 @@ class Core:
         return request.share
 
     def _take(self, member: Member, update: Updated) -> None:
-        """Applies a member's next update; raises a Rejected before anything has changed."""
+        """Applies a member's next update, or raises `Rejected` without changing anything."""
         s, where = self.state, Address(self.run, member.sequence, member.number)
         index, step, size = read_step(
             self.members.names[member.number], update.frame, where, update.divisor, self._ctx
@@ -694,7 +695,7 @@ class Core:
         return reply if request.layers is None else (*reply, self.statistics(sequence))
 
     def _step(self, member: Member, index: Tensor | None, step: Tensor) -> Tensor | None:
-        """Applies an update; returns the entries that may have changed, None for all."""
+        """Applies an update; returns the indices that may have changed, or None for all."""
         x = self.state.anchor if self.state.residual is None else self.state.residual
         moved = stepped(x, index, step, self.exchange.outer, self.state.outer, self._bound)
         if moved is None:

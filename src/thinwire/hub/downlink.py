@@ -1,4 +1,4 @@
-"""A hub's replies: its model for one worker, in the fewest exact bytes."""
+"""Builds a hub's replies, which bring a worker's model up to date in as few bytes as possible."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from thinwire.hub.state import HubState, MagnitudeBound, Member, Stretch
 from thinwire.kernels import MarkedVector
 
 CLOSE = 16
-"""A frame with the whole model is sent again while later updates are this many times shorter."""
+"""A whole-model frame is reused while it is at least this many times as long as later updates."""
 
 
 class ReplyBuilder:
-    """Makes the ANCHOR frames of one hub.
+    """Builds a hub's ANCHOR frames, which are its replies to workers.
 
     Args:
         run: the run's fingerprint.
-        exchange: the rules.
-        spans: the tensors.
+        exchange: the hub's rules for applying updates and replying.
+        spans: the layout of the model's tensors.
         seed: the run's seed.
     """
 
@@ -62,7 +62,7 @@ class ReplyBuilder:
     def whole(self, s: HubState, member: Member) -> tuple[Bytes, int]:
         """Returns a frame with the whole model that workers receive.
 
-        Workers that join close together get the same frame; the next reply brings what it lacks.
+        Workers that join close together share a frame; their next reply adds the missing updates.
 
         Returns:
             The frame, and how many updates were applied to the model in it.
@@ -81,16 +81,16 @@ class ReplyBuilder:
 
     @property
     def room(self) -> float:
-        """How many workers' residuals there is memory for; infinite where none are kept."""
+        """The number of per-worker residuals that fit in memory; infinite if none are kept."""
         return inf if self._worker_models is None else self._worker_models.room
 
     def forget(self, number: int) -> None:
-        """Drops what is known of this worker's model; its next reply is the whole model."""
+        """Drops the hub's copy of a worker's model, if any, so that it gets a whole model next."""
         if self._worker_models is not None:
             self._worker_models.forget(number)
 
     def back(self, number: int) -> None:
-        """Notes that a worker returns with a model of its own."""
+        """Records that a worker has reconnected with its own copy of the model."""
         if self._worker_models is not None:
             self._worker_models.back(number)
 
@@ -100,8 +100,8 @@ class ReplyBuilder:
         Args:
             s: the hub's state.
             member: the worker.
-            sequence: the number of its last update, to which this is the reply.
-            base: a version the hub was at.
+            sequence: the sequence number of the update that this reply answers.
+            base: the model version that the worker holds, which the hub must have reached.
         """
         asked = base, s.version, member.taken
         if self._worker_models is not None:
@@ -132,14 +132,14 @@ class ReplyBuilder:
         return self._laid_out(s, sequence, replace(head, form=Form.WHOLE))
 
     def repeats(self, s: HubState, base: int, more: int) -> bool:
-        """Whether a reply from version `base` repeats updates, with `more` bytes to come."""
+        """Whether the reply from version `base` would replay updates, given `more` extra bytes."""
         known = s.ring.bytes_since(base) if self._repeats else None
         if known is None or known + more > s.ring.bound:
             return False
         return self._is_short(s, known + more)
 
     def _is_short(self, s: HubState, size: int) -> bool:
-        # A few updates are shorter than the entries that they change; many need not be.
+        # A few updates take fewer bytes than the elements that they change, but many may not.
         return not self._exact or 8 * (HEAD + size) < 4 * s.anchor.numel()
 
     def _repeated(self, sequence: int, start: bytes, stretch: Stretch) -> tuple[bytes, ...]:
@@ -157,16 +157,16 @@ def _values(s: HubState, head: Head) -> bytes:
 
 
 class WorkerModels:
-    """Keeps each worker's model y: with x the hub's model, the worker still lacks x - y.
+    """Tracks each worker's model y. If x is the hub's model, the worker still lacks x - y.
 
-    These vectors are no part of the hub's state. A worker without one receives the whole model, so
-    nothing depends on what a crash or the limit of memory has removed. A worker keeps its vector
-    until it leaves. If the least recently used one were dropped for others, workers that take turns
-    would all lose theirs before their next reply.
+    These vectors are not part of the hub's state. A worker without one receives the whole model, so
+    it is safe to lose them to a crash or to the memory limit. A worker keeps its vector until it
+    leaves. With LRU eviction, workers that take turns would all lose their vectors before their
+    next reply.
 
     Args:
-        downlink: the rules.
-        spans: the tensors.
+        downlink: the compressor and the memory limit for replies.
+        spans: the layout of the model's tensors.
         seed: the run's seed.
     """
 
@@ -177,7 +177,7 @@ class WorkerModels:
         self._unconfirmed: set[int] = set()
 
     def hold(self, number: int, version: int, x: Tensor) -> None:
-        """Notes that a worker receives all of x, at that version."""
+        """Records that a worker receives the whole model x at the given version."""
         if number in self._held:
             self._held[number] = version, self._held[number][1].copy_(x)
         elif len(self._held) < self.room:
@@ -192,10 +192,10 @@ class WorkerModels:
         self._unconfirmed.discard(number)
 
     def back(self, number: int) -> None:
-        """Notes that a worker returns with a model of its own.
+        """Records that a worker has reconnected with its own copy of the model.
 
-        If it has sent nothing since it received the whole model, this may be another process under
-        its name, with another model.
+        If the worker has sent nothing since it received the whole model, this may be a different
+        process with the same name and a different model, so its vector is dropped.
         """
         if number in self._unconfirmed:
             self.forget(number)
@@ -203,14 +203,14 @@ class WorkerModels:
     def make_up(
         self, number: int, sequence: int, base: int, version: int, x: Tensor
     ) -> bytes | None:
-        """Returns C(x - y), by which y moves; None if the worker has to receive all of x.
+        """Returns C(x - y) and adds it to y; None if the worker has to receive all of x.
 
         Args:
-            number: the worker's.
-            sequence: the number of its update, to which this is the reply.
-            base: the version that it holds.
-            version: of x.
-            x: (d,) float32, the model.
+            number: the worker's number.
+            sequence: the sequence number of the update that this reply answers.
+            base: the model version that the worker holds.
+            version: the version of x.
+            x: the hub's model, (d,) float32.
         """
         held = self._held.get(number)
         if held is None or held[0] != base:
@@ -229,15 +229,15 @@ class WorkerModels:
 
 
 class SharedDownlink:
-    """Sends what the workers' model still lacks, in frames that all of them receive.
+    """Compresses the hub's unsent model changes into one stream of frames for all workers.
 
     Args:
-        exchange: the rules, whose downlink is a stream.
-        spans: the tensors.
+        exchange: the hub's rules, whose downlink must be a `Stream`.
+        spans: the layout of the model's tensors.
         seed: the run's seed.
-        residual: (d,) float32, what was not sent yet; changed in place.
-        by_entries: whether updates name the entries that they change, which then are marked.
-        reach: bounds of the hub's vectors, which these frames change, too.
+        residual: the changes that have not been sent yet, (d,) float32; modified in place.
+        by_entries: whether updates list the indices that they change, which are then marked.
+        reach: the magnitude bounds of the hub's vectors, which these frames also raise.
     """
 
     def __init__(
@@ -254,31 +254,30 @@ class SharedDownlink:
         self._C, self._spans, self._seed, self._x = stream.compressor, spans, seed, residual
         self._every, self._most, self._bound = stream.every, inf, reach
         if stale.policy == "refuse" and stale.most is not None:
-            # Updates that were not sent yet count as missed even for a worker at the newest
-            # version. If they were more than a worker may miss, all updates would be refused for
-            # ever.
+            # Unsent updates count as missed even for a worker at the newest version. If there were
+            # more of them than a worker may miss, all updates would be refused forever.
             self._most = stale.most + 1
         self.residual: Tensor | MarkedVector = residual
         if by_entries and self._C.sparsifier.by_marks:
             self.residual = MarkedVector.over(residual, self._C.layout(spans).groups)
 
     def forget(self) -> None:
-        """Notes that any entry of `residual` may have changed."""
+        """Records that any element of `residual` may have changed."""
         if isinstance(self.residual, MarkedVector):
             self.residual.forget()
 
     def is_due(self, unsent: int, live: int) -> bool:
-        """Whether a frame is due, after so many updates without one, with so many live workers."""
+        """Whether a frame is due, given the numbers of unsent updates and of live workers."""
         return unsent >= min(self._every or live, self._most)
 
     def left(self, unsent: int, live: int) -> int:
-        """Returns after how many more updates a frame is due, at least one."""
+        """Returns the number of updates until the next frame is due, at least 1."""
         return int(max(1, min(self._every or live, self._most) - unsent))
 
     def push_frame(self, s: HubState) -> None:
-        """Makes the frame that leads to the next version: C(residual) moves from there to x.
+        """Builds the frame for the next version, and moves C(residual) to the workers' model.
 
-        There is no frame if it would make x infinite.
+        No frame is built if it would make that model infinite.
         """
         C, key = self._C, stream_key(self._seed, s.version)
         payload = C.payload_of(C.keep(self.residual, key, self._spans))

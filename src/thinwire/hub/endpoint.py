@@ -48,7 +48,7 @@ from thinwire.hub.settings import Description
 LOOK = 3.0
 """Seconds that each step of `fault` may take."""
 LONGEST = 1 << 16
-"""The most bytes of a proxy's answer that are read."""
+"""The maximum number of bytes read from a proxy's response."""
 
 
 @dataclass(frozen=True)
@@ -70,12 +70,12 @@ class Proxy:
 
     @property
     def at(self) -> tuple[str, int]:
-        """Its host and port."""
+        """The proxy's host and port."""
         parts = urlsplit(self.url)
         return parts.hostname or "", parts.port or 80
 
     def connect(self, line: socket.socket, host: str, port: int) -> str:
-        """Asks the proxy for a tunnel; returns the first line of its answer, empty for none."""
+        """Requests a tunnel; returns the first line of the proxy's response, or "" if none came."""
         parts, asked = urlsplit(self.url), [f"CONNECT {host}:{port} HTTP/1.1", f"Host: {host}"]
         if parts.username:
             who = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
@@ -86,7 +86,7 @@ class Proxy:
             while b"\r\n\r\n" not in answer and len(answer) < LONGEST and (more := line.recv(4096)):
                 answer += more
         except OSError:
-            pass  # What arrived until then is its answer.
+            pass  # Treat the bytes received so far as the response.
         return answer.partition(b"\r\n")[0].decode(errors="replace")
 
 
@@ -117,16 +117,16 @@ def _within(host: str, network: str) -> bool:
     try:
         return ipaddress.ip_address(host) in ipaddress.ip_network(network, strict=False)
     except ValueError:
-        return False  # One of them is a name.
+        return False  # The host or the network is a name, not an address.
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What keeps a worker from its hub.
+    """A diagnosed reason why a worker cannot connect to its hub.
 
     Args:
-        why: what is wrong, and what to do.
-        lasts: whether waiting is in vain.
+        why: a description of the problem and how to fix it.
+        lasts: whether the problem is permanent, so that waiting does not help.
     """
 
     why: str
@@ -134,18 +134,18 @@ class Fault:
 
 
 def fault(host: str, port: int, authority: bytes | None, certified: bool) -> Fault | None:
-    """Returns what is wrong with a hub's certificate, its TLS or the proxy before it.
+    """Diagnoses problems with a hub's certificate, its TLS setup, or the proxy in front of it.
 
-    It connects once more, and sends the hub nothing but a TLS handshake.
+    This opens one more connection, and sends the hub nothing but a TLS handshake.
 
     Args:
-        host: of the hub.
-        port: of the hub.
-        authority: PEM of the authority that signed its certificate; None without TLS.
-        certified: whether this worker has a certificate of its own.
+        host: the hub's host.
+        port: the hub's port.
+        authority: PEM of the authority that signed the hub's certificate; None without TLS.
+        certified: whether this worker has a client certificate.
 
     Returns:
-        None if nothing was found: the hub may be away for a moment.
+        The fault, or None if none was found. The hub may then be down temporarily.
     """
     proxy = proxy_for(host)
     try:
@@ -161,7 +161,7 @@ def fault(host: str, port: int, authority: bytes | None, certified: bool) -> Fau
             answer = proxy.connect(line, host, port)
             code = (*answer.split(), "")[1]
             if not code.startswith("2"):
-                # A code of 5xx means that the proxy does not reach the hub, which may be away.
+                # A 5xx code means that the proxy cannot reach the hub, which may be down for now.
                 refusal = f"{proxy} refuses to connect to the hub: {answer!r}. {_without(host)}"
                 return Fault(refusal, lasts=code.startswith("4"))
         why = _of_plain(line) if authority is None else _of_tls(line, host, authority, certified)
@@ -199,7 +199,7 @@ def _of_tls(line: socket.socket, host: str, authority: bytes, certified: bool) -
             f"be valid today, be for {host!r}, and be signed by authority= (hub-status: --ca)"
         )
     except ssl.SSLEOFError:
-        return None  # It hung up: a relay does so while the hub behind it is away.
+        return None  # The peer hung up, as a relay does while the hub behind it is down.
     except ssl.SSLError as error:
         return (
             f"the TLS connection failed ({error.reason}). If the hub has no TLS, leave out "
@@ -209,8 +209,8 @@ def _of_tls(line: socket.socket, host: str, authority: bytes, certified: bool) -
         return None
     with secured:
         try:
-            # A hub sends first. One that wants another certificate closes the connection instead,
-            # as gRPC does, or sends an alert, as TLS asks for.
+            # A hub sends first. A hub that wants another certificate instead closes the connection,
+            # as gRPC does, or sends an alert, as TLS specifies.
             if secured.recv(1):
                 return None
         except TimeoutError:
@@ -229,14 +229,14 @@ def _of_tls(line: socket.socket, host: str, authority: bytes, certified: bool) -
 
 
 LOOKS, GAP = 0.5, 2.0
-"""Seconds between two looks at the clock, and the gap that shows that the machine was suspended."""
+"""Seconds between clock readings, and the gap that indicates that the machine was suspended."""
 
 
 class Awake:
-    """A clock of the seconds that this process has run; a laptop's sleep does not count.
+    """A clock that counts the seconds this process has run, excluding time spent suspended.
 
-    It limits waits. By the system's clock, a worker on a laptop that wakes would have waited for
-    its hub all night, and would give up before its network is back.
+    Timeouts use this clock. By the system's clock, a worker on a laptop that wakes up would have
+    waited for its hub all night, and would give up before its network is back.
 
     Attributes:
         wakes: how often the machine was suspended.
@@ -270,7 +270,7 @@ class Awake:
 awake = Awake()
 
 SILENCE = 120.0
-"""Seconds after which a worker reconnects if the hub has sent nothing and taken no piece."""
+"""Seconds after which a worker reconnects if the hub has neither sent nor accepted any data."""
 
 
 class Ended(grpc.RpcError):  # type: ignore[misc]
@@ -297,18 +297,18 @@ class Ended(grpc.RpcError):  # type: ignore[misc]
 
 
 class Call:
-    """One stream to a hub.
+    """One gRPC stream to a hub.
 
-    gRPC waits for a message without a limit, and if its threads are stuck, not even cancelling ends
-    that. So a thread of this stream waits for gRPC, and the worker waits for that thread, at most
-    `silence` seconds.
+    gRPC waits for a message without a timeout, and if its threads are stuck, even cancelling does
+    not end the wait. So a helper thread waits for gRPC, and the worker waits for that thread for at
+    most `silence` seconds.
 
     Args:
-        channel: to the hub.
-        metadata: of the call.
+        channel: the channel to the hub.
+        metadata: the call's gRPC metadata.
 
     Attributes:
-        silence: seconds that `recv` waits.
+        silence: the timeout of `recv` in seconds.
     """
 
     def __init__(self, channel: grpc.Channel, metadata: tuple[tuple[str, str], ...]) -> None:
@@ -323,11 +323,11 @@ class Call:
 
     @property
     def still(self) -> float:
-        """Seconds since anything moved on this stream."""
+        """Seconds since the last activity on this stream."""
         return awake() - self._moved
 
     def send(self, *messages: Up) -> None:
-        """Sends these messages in order; returns at once."""
+        """Queues messages to be sent in order, without blocking."""
         for message in messages:
             self.messages.put(message)
 
@@ -335,8 +335,7 @@ class Call:
         """Returns the hub's next message.
 
         Raises:
-            grpc.RpcError: the stream ended; or nothing moved, in either direction, for `silence`
-                seconds.
+            grpc.RpcError: the stream ended, or was idle in both directions for `silence` seconds.
         """
         self._moved = awake()
         while True:
@@ -347,20 +346,20 @@ class Call:
             try:
                 message = self._received.get(timeout=left)
             except Empty:
-                continue  # A piece may have left meanwhile.
+                continue  # A piece may have been sent in the meantime.
             if isinstance(message, grpc.RpcError):
                 raise message
             return message
 
     def finish(self, seconds: float) -> None:
-        """Ends this side, and waits until the hub ends its own or is silent for `seconds`."""
+        """Closes the sending side, and waits until the hub closes or is silent for `seconds`."""
         self.messages.put(None)
         self.silence = seconds
         try:
             while True:
                 self.recv()
         except grpc.RpcError:
-            pass  # It has ended; or the hub learns of it by its timeout.
+            pass  # The stream has ended, or else the hub's timeout will end it.
 
     def cancel(self) -> None:
         """Ends the stream at once, without notice."""
@@ -370,8 +369,8 @@ class Call:
     def _outgoing(self) -> Iterator[Up]:
         while (message := self.messages.get()) is not None:
             if message.WhichOneof("said") == "piece":
-                # gRPC takes a piece only when the one before has left, so it shows that the hub
-                # still receives. A beat leaves even if the hub is stuck.
+                # gRPC only takes a piece once the previous one is sent, which shows that the hub is
+                # still receiving. A heartbeat is sent even if the hub is stuck.
                 self._moved = awake()
             yield message
 
@@ -387,8 +386,8 @@ def _listen(call: Any, received: SimpleQueue[Down | grpc.RpcError]) -> None:
 
 LOG = logging.getLogger("thinwire")
 FIRST_WAIT, LONGEST_WAIT = 0.1, 1.6
-"""Seconds between two tries to connect, from the first to the longest wait, doubled each time: a
-hub that is back is found within 2 s."""
+"""The first and the longest wait between connection attempts, in seconds. The wait doubles each
+time, and a hub that comes back is found within 2 s."""
 ANSWER = 30.0
 """Seconds that a request for a hub's settings or status may take."""
 CLOSING = 5.0
@@ -418,19 +417,19 @@ class HubRefused(TransportError):
 
 
 Pem = tuple[bytes | None, bytes | None, bytes | None]
-"""The authority's certificate, the worker's own, and the key of that."""
+"""The authority's certificate, the worker's certificate, and the worker's private key."""
 
 
 @dataclass(frozen=True)
 class HubEndpoint:
-    """A hub's address, and what a worker needs to be let in.
+    """A hub's address, and the credentials with which a worker connects to it.
 
     Args:
         address: "host:port".
         token: the hub's secret.
         authority: PEM of the authority that signed the hub's certificate; turns TLS on.
         certificate: PEM of the worker's own certificate, for mutual TLS.
-        key: PEM of its key.
+        key: PEM of the private key for `certificate`.
         patience: seconds to keep trying while the hub cannot be reached.
 
     Raises:
@@ -450,7 +449,7 @@ class HubEndpoint:
         if not host or not port:
             raise ConfigError(f"{self.address!r} is not an address; give host:port of the hub")
         if isinstance(self.token, str):
-            # As the hub does with its file, which ends in a line break.
+            # Strip the token as the hub does, whose token file ends in a line break.
             object.__setattr__(self, "token", self.token.strip())
         check_token(self.token)
         in_range(self, "patience", self.patience, 0.0, 1e9)
@@ -480,7 +479,7 @@ class HubEndpoint:
 
         def held() -> Pem:
             signer, own, secret = (None if f is None else read(Path(f)) for f in given)
-            # Otherwise gRPC would try invalid files in vain until the patience ends.
+            # Otherwise gRPC would keep retrying with invalid files until `patience` runs out.
             if (certificate is None) == (key is None):
                 check_pem(certificate, key, authority)
             return signer, own, secret
@@ -505,7 +504,7 @@ class HubEndpoint:
 
     @property
     def hint(self) -> str:
-        """What the user should check if no connection can be made."""
+        """Troubleshooting advice for a failed connection, based on this endpoint's TLS settings."""
         if self.authority is None:
             return (
                 "Is the hub running, and without TLS? If it has TLS, give authority= "
@@ -538,7 +537,7 @@ class HubEndpoint:
         return grpc.secure_channel(self.address, secured, options=options)
 
     def fault(self) -> Fault | None:
-        """Connects once more; returns what keeps this worker from the hub, if that shows it."""
+        """Connects once more to diagnose why the hub is unreachable; None if no cause is found."""
         host, port = host_and_port(self.address)
         return fault(host, port, self.pem[0], self.certificate is not None)
 
@@ -554,14 +553,14 @@ class HubEndpoint:
 
 
 class Connection:
-    """A connection to a hub that one call after another uses; made anew after each failure.
+    """A connection to a hub that successive calls share, and that is reopened after each failure.
 
-    Far from the hub, joining takes mostly the time to connect: three round trips with TLS. A new
-    channel tries at once, and looks up the hub's address again; an old one would wait as long as
-    it likes. A connection that is garbage-collected closes itself.
+    Far from the hub, most of the time to join is spent connecting: three round trips with TLS. A
+    new channel connects immediately and resolves the hub's address again, whereas an old one would
+    wait out its own backoff. A connection closes itself when it is garbage-collected.
 
     Args:
-        endpoint: where the hub is.
+        endpoint: the hub's address and the worker's credentials.
         worker: the worker's name, for the log.
     """
 
@@ -596,7 +595,7 @@ class Connection:
         return Call(self._channel, self.endpoint.metadata)
 
     def hang_up(self) -> None:
-        """Closes the connection; the next call dials again."""
+        """Closes the connection; the next call reconnects."""
         channel, self._open = self._open, None
         if channel is None:
             return
@@ -625,12 +624,12 @@ class Connection:
 
 
 class Backoff:
-    """Bounded, growing waits between tries while a hub is away.
+    """Bounded exponential backoff between connection attempts while a hub is unreachable.
 
     Args:
-        endpoint: the hub, and for how long to try.
-        knows: whether the worker was connected before. Then a certificate that is not accepted is
-            the hub's fault, and the worker waits for a new one; else it ends the wait at once.
+        endpoint: the hub's endpoint, whose `patience` limits the retries.
+        knows: whether the worker was connected before. If so, a rejected certificate is the hub's
+            fault, and the worker waits for a new one. Otherwise it fails immediately.
         worker: the worker's name, for the log.
     """
 
@@ -646,7 +645,7 @@ class Backoff:
         self._logged, self._still = "", 0.0
 
     def found(self) -> None:
-        """Notes that the hub is there: patience begins anew at the next failure.
+        """Records that the hub was reached, so that `patience` restarts at the next failure.
 
         The waits keep growing, in case the hub accepts each connection and then fails.
         """
@@ -659,16 +658,16 @@ class Backoff:
         self._since = None
 
     def after(self, error: grpc.RpcError, still: float = 0.0) -> None:
-        """Waits before the next try.
+        """Waits before the next connection attempt.
 
         Args:
-            error: what ended the last try.
-            still: seconds for which the connected hub had sent and taken nothing.
+            error: the error that ended the last attempt.
+            still: the seconds for which the connected hub had neither sent nor accepted any data.
 
         Raises:
             HubRefused: trying again would not help.
-            TransportError: the patience, counted from the first failure, has ended; or a first
-                connection fails for a reason that waiting does not mend.
+            TransportError: `patience`, counted from the first failure, has run out; or the first
+                connection fails for a reason that waiting cannot fix.
         """
         code, details = error.code(), error.details() or ""
         if code not in AGAIN:
@@ -680,12 +679,12 @@ class Backoff:
             self._since = None if self._since is None else now
         self._still += still
         if self._still > self.endpoint.patience:
-            # While the hub is away, patience begins anew whenever it is found. Here it does not.
+            # Unlike the timeout for an unreachable hub, this one does not restart on reconnecting.
             raise TransportError(
                 f"the hub at {self.endpoint.address} can be reached but has not replied for "
                 f"{self._still:.0f} s ({details}). Look at its log, its disk and its load"
             ) from None
-        # Only an error of gRPC's own can mean that there was no connection.
+        # Only an error from gRPC itself can mean that there was no connection.
         fault = self.endpoint.fault() if isinstance(error, grpc.Call) else None
         where = f"the hub at {self.endpoint.address} cannot be reached"
         if fault is not None and fault.lasts and not self._knows:

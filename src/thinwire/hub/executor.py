@@ -1,13 +1,13 @@
 """Runs requests to a hub's core in order, and writes its records to the disk.
 
 All waiting requests run in one batch, and successive updates are applied together. An answer is
-sent when the disk has its record; one sync serves all that wait. With enough cores the requests run
-on a thread of their own. With few, that thread and the event loop would wait for each other to
-release the interpreter's lock, so the requests run on the loop.
+sent once its record is on disk, and one sync covers all waiting answers. With enough cores, the
+requests run on a separate thread. With few cores, that thread and the event loop would contend for
+the GIL, so the requests run on the loop.
 
-After an error that is no refusal, the core may hold an update that the journal will never have. If
-the worker sent it again, the hub would take it for applied, and a restart would lose it. So such an
-error ends the hub, as a failing disk does, and no answer of that turn or later is sent.
+After any error other than a rejection, the core may hold an update that will never reach the
+journal. If the worker resent it, the hub would consider it applied, and a restart would lose it. So
+such an error stops the hub, as a disk failure does, and no answer from that batch on is sent.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ T = TypeVar("T")
 
 
 class ThreadExecutor(Generic[T]):
-    """Does work in a thread, which starts with the first piece.
+    """Processes work items in batches on a thread, which starts with the first item.
 
     Args:
-        name: of the thread.
-        work: is called there with all that waits; it must raise nothing.
-        linger: seconds that it waits for more each time.
+        name: the thread's name.
+        work: called on the thread with all waiting items; it must not raise.
+        linger: seconds to wait for more items before each batch.
     """
 
     def __init__(self, name: str, work: Callable[[list[T]], None], linger: float = 0.0) -> None:
@@ -43,14 +43,14 @@ class ThreadExecutor(Generic[T]):
         self._thread: threading.Thread | None = None
 
     def submit(self, item: T) -> None:
-        """Adds a piece of work, which is done after the earlier ones; returns at once."""
+        """Queues a work item behind the earlier ones, without blocking."""
         self._waiting.put(item)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             self._thread.start()
 
     async def close(self) -> None:
-        """Returns when all work is done; none may be added any more."""
+        """Waits until all work is done. No items may be submitted afterwards."""
         self._waiting.put(None)
         if self._thread is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._thread.join)
@@ -71,11 +71,11 @@ class ThreadExecutor(Generic[T]):
 
 
 class LoopExecutor(Generic[T]):
-    """Does work on the event loop's own thread, where alone `submit` may be called.
+    """Processes work items in batches on the event loop. Only its thread may call `submit`.
 
     Args:
-        work: is called there with all that waits; it must raise nothing.
-        enough: pieces of work to wait for, as long as more arrive in each turn of the loop.
+        work: called on the loop with all waiting items; it must not raise.
+        enough: the batch size to wait for, as long as each loop iteration brings more items.
     """
 
     def __init__(self, work: Callable[[list[T]], None], enough: int) -> None:
@@ -83,13 +83,13 @@ class LoopExecutor(Generic[T]):
         self._waiting: list[T] = []
 
     def submit(self, item: T) -> None:
-        """Adds a piece of work, which is done after the earlier ones; returns at once."""
+        """Queues a work item behind the earlier ones, without blocking."""
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._go, 0)
         self._waiting.append(item)
 
     async def close(self) -> None:
-        """Returns when all work is done; none may be added any more."""
+        """Waits until all work is done. No items may be submitted afterwards."""
         while self._waiting:
             await asyncio.sleep(0)
 
@@ -102,19 +102,19 @@ class LoopExecutor(Generic[T]):
 
 
 Item = Record | int | BaseException
-"""A record; or a number: later records go to that generation's file; or an error: nothing more is
-written, as if the disk had failed with it."""
+"""A journal item: a record to write, a generation whose file receives the later records, or an
+error, which stops all writing as if the disk had raised it."""
 Then = Callable[[BaseException | None], None]
-"""Is called on the loop when the disk has the record, or with what went wrong."""
+"""A callback that runs on the loop with None once the records are on disk, or with the error."""
 
 
 class GroupCommit:
-    """Writes records to the disk in order, many with one sync; create it where a loop runs.
+    """Writes records to disk in order, many per sync. Must be created in a running event loop.
 
     Args:
-        journal: where they go.
-        linger: seconds to wait for more before each sync: fewer syncs, later answers.
-        failed: is called once, on the loop, at the first error; nothing is durable any more.
+        journal: the journal to write to.
+        linger: seconds to wait for more records before each sync: fewer syncs, but later answers.
+        failed: called once on the loop at the first error, after which nothing becomes durable.
     """
 
     def __init__(
@@ -127,11 +127,11 @@ class GroupCommit:
         self._thread = ThreadExecutor("thinwire-journal", self._commit, linger)
 
     def add(self, items: Sequence[Item], then: Then) -> None:
-        """Takes items, from any thread; `then` follows when they and all before are on the disk."""
+        """Queues items from any thread; calls `then` once they and earlier items are on disk."""
         self._thread.submit((items, then))
 
     async def close(self) -> None:
-        """Returns when the last record is on the disk; takes none after it."""
+        """Waits until the last record is on disk. No records may be added afterwards."""
         await self._thread.close()
 
     def _commit(self, batch: list[tuple[Sequence[Item], Then]]) -> None:
@@ -147,7 +147,7 @@ class GroupCommit:
         self._notify([then for _, then in batch])
 
     def _notify(self, callbacks: Sequence[Callable[..., None]]) -> None:
-        with suppress(RuntimeError):  # The loop has ended, and all that waited on it.
+        with suppress(RuntimeError):  # The loop has ended, and so have all its waiters.
             self.loop.call_soon_threadsafe(_each, callbacks, self._broken)
 
     def _write(self, batch: list[Item]) -> None:
@@ -170,7 +170,7 @@ def _each(callbacks: Sequence[Callable[..., None]], broken: BaseException | None
 
 
 Call = Callable[[], tuple[T, Sequence[Item]]]
-"""Returns its answer, and the records that the journal must hold before that is sent."""
+"""A function that returns an answer, and the records to journal before the answer is sent."""
 Ask = UpdateRequest | Call[Any]
 
 
@@ -179,8 +179,8 @@ class CoreExecutor:
 
     Args:
         core: the state machine.
-        commits: writes its records to the disk.
-        aside: whether to run them on a thread of its own, and not on the loop.
+        commits: the writer for the core's journal records.
+        aside: whether to run requests on a separate thread instead of the event loop.
     """
 
     def __init__(self, core: Core, commits: GroupCommit, aside: bool) -> None:
@@ -200,14 +200,14 @@ class CoreExecutor:
         """Runs a call after all earlier requests, and returns its answer.
 
         Args:
-            call: what is to be done; if it raises a `Rejected`, it must have changed nothing.
-            changes: whether it changes the core: if not, its errors go to its caller alone.
+            call: the function to run. If it raises `Rejected`, it must have changed nothing.
+            changes: whether the call changes the core. If not, its errors only reach the caller.
         """
         answer: T = await self._asked(call if changes else partial(_looked, call))
         return answer
 
     async def close(self) -> None:
-        """Returns when all requests are done and on the disk; takes none after it."""
+        """Waits until all requests are done and on disk. No requests may be made afterwards."""
         await self._taker.close()
         await self.commits.close()
 
@@ -224,7 +224,7 @@ class CoreExecutor:
                 answers, items = self._work([ask for ask, _ in step])
             except BaseException as error:
                 items = self._failed(error)
-        # Not through the loop, where this would have to wait for other work.
+        # Bypass the loop, where this would have to wait for other work.
         self.commits.add(items, partial(_notify, [future for _, future in step], answers))
 
     def _failed(self, error: BaseException) -> list[Item]:
@@ -268,7 +268,7 @@ def _notify(
 ) -> None:
     for future, answer in zip(futures, answers, strict=True):
         if future.done():
-            continue  # Its stream is gone.
+            continue  # The request's stream is gone.
         if broken is not None or isinstance(answer, Exception):
             future.set_exception(broken or answer)
         else:

@@ -66,10 +66,11 @@ class HubGroup(HubConnection):
 
     The hub is stable and frozen: it keeps working, but gets no new features.
 
-    The hub has the model and the settings. A worker adopts those that its program leaves out, or
-    leaves at the default preset's; all others must be the hub's. `H=Timed(...)` is each worker's
-    own. When the connection breaks, or the hub is restarted, `step` waits and sends the same update
-    again; it is applied once. The ranks of a site are one worker, and all need the same arguments.
+    The hub owns the model and the settings. A worker adopts the settings that its program omits or
+    leaves at the default preset's values; all others must match the hub's. `H=Timed(...)` is set
+    per worker. When the connection breaks, or the hub is restarted, `step` waits and resends the
+    same update, which is applied only once. The ranks of a site form one worker, and all need the
+    same arguments.
 
     Args:
         address: "host:port" of the hub.
@@ -131,7 +132,7 @@ class HubGroup(HubConnection):
         self._transport: HubTransport | None = None
         self._warned_of_change = False
         self._hub_takes_statistics = self._has_statistics = False
-        # What a site tells of its model, since its speaker has only the parameters.
+        # A site sets these for its model, since the rank that joins has only the parameters.
         self.files: dict[str, str] = {}
         self.layout: Layout = []
 
@@ -147,19 +148,19 @@ class HubGroup(HubConnection):
     def enter(
         self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
     ) -> tuple[Group, Worker]:
-        """Makes a worker and joins the hub with it; the parameters become the hub's.
+        """Creates a worker and joins the hub with it; the hub's parameters replace the model's.
 
         Raises:
             HubRefused: the hub refuses this worker; the error gives its reason.
             TransportError: the hub cannot be reached.
-            ConfigError: a setting is wrong here.
+            ConfigError: one of this worker's settings is invalid.
         """
         given, problem = listed(given)
         if problem is not None:
             raise problem
         if len(ranks_within(given, site)) > 1:
             return HubSite(self).enter(given, inner, options, site)
-        # The hub counts a worker as live from its hello on, so these errors come before it.
+        # The hub counts a worker as live from its hello on, so check for these errors first.
         self._check_free(given)
         of_kind("LocalSGD", "optimizer", inner, torch.optim.Optimizer)
         check_same(named_parameters(given), inner)
@@ -174,12 +175,12 @@ class HubGroup(HubConnection):
         if self._transport is None:
             self._line.hang_up()
         elif isinstance(error, Exception):
-            self._transport.leave()  # It would count as live until its timeout.
+            self._transport.leave()  # Otherwise the worker would count as live until its timeout.
         else:
             self._transport.close()
 
     def settings_for(self, options: Options) -> Settings:
-        """Returns the hub's settings, with those that are each worker's own."""
+        """Returns the hub's settings, combined with the settings that are set per worker."""
         chosen = _chosen(options)
         show_log()  # The next line may wait for the hub, and the log says why.
         theirs = self._line.settings()
@@ -196,7 +197,7 @@ class HubGroup(HubConnection):
                 f"outer is {outer!r} here and {hub.exchange.outer!r} on the hub, which takes the "
                 "outer steps for all: leave it out, or start the hub with --outer"
             )
-        # The hub compares these with its own, and names both sides where they differ.
+        # The hub compares these settings with its own, and reports both values if they differ.
         self._claimed = {**theirs, **chosen}
         H = options["H"] if isinstance(options["H"], Timed) else hub.H
         adopted = {"H": H, "compressor": hub.compressor, "exchange": hub.exchange, "seed": hub.seed}
@@ -244,7 +245,7 @@ class HubGroup(HubConnection):
         return statistics.agreed
 
     def _received(self, worker: Worker, statistics: Statistics, sequence: int) -> Tensor:
-        """Counts the hub's last frame of statistics; returns the agreed values with its layers."""
+        """Records the hub's last statistics frame, and returns the global statistics it yields."""
         frame, hub = self.transport.statistics_down, self.transport
         worker.stats.answered(CommStep(recvs=(Recv(HUB, len(frame)),)), [frame], hub.rank)
         layers = unseal_layers(frame, statistics.sizes, hub.run, sequence, HUB)
@@ -257,12 +258,12 @@ class HubGroup(HubConnection):
     def attempt(
         self, round: Round, statistics: Statistics | None, values: Tensor | None
     ) -> CommCoroutine[None]:
-        """Runs a round, and keeps the hub's running statistics as the agreed ones.
+        """Runs a round, and stores the hub's running statistics as the global statistics.
 
         Args:
             round: a round of the worker that has joined.
-            statistics: its model's running statistics, if it has any.
-            values: their values when the round began.
+            statistics: the model's running statistics, if it has any.
+            values: the values of those statistics when the round began.
         """
         worker, hub, sequence = round.worker, self.transport, round.worker.round
         layers = {} if statistics is None else statistics.changed(values)
@@ -289,11 +290,11 @@ class HubGroup(HubConnection):
         return "the hub"
 
     def rounds_ahead(self, worker: Worker) -> int:
-        """Returns the rounds that faster or earlier workers have had beyond this one's own."""
+        """Returns the number of rounds by which faster or earlier workers are ahead of this one."""
         return max(0, self.transport.rounds - worker.round)
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
-        """Refuses other tensors, and weights loaded before the first step; warns of later ones."""
+        """Rejects a changed tensor set or a load before the first step; warns of later loads."""
         what = change.described(worker.spans.names)
         if fresh or change.names != worker.spans.names:
             raise ConfigError(
@@ -318,7 +319,7 @@ class HubGroup(HubConnection):
         return resumed(worker, state, not own or state.round != worker.round, repr(self))
 
     def check_saved_by(self, saved: Any) -> None:
-        """Raises a ConfigError if a `state_dict` is that of another worker of the hub."""
+        """Raises a ConfigError if a different worker of the hub saved the given `state_dict`."""
         hub, rank = self.transport, saved.get("rank") if isinstance(saved, dict) else None
         if rank in (None, hub.rank):
             return
@@ -334,10 +335,10 @@ class HubGroup(HubConnection):
 
 
 def _chosen(options: Options) -> Description:
-    """Returns, as plain data, those of a hub's settings that a program has chosen itself.
+    """Returns the hub settings that the program has set explicitly, as plain data.
 
     Raises:
-        ConfigError: one is wrong, or its exchange cannot run on a hub.
+        ConfigError: a setting is invalid, or the chosen exchange cannot run on a hub.
     """
     H, compressor, exchange, seed = (options[n] for n in ("H", "compressor", "exchange", "seed"))
     chosen: Description = {}

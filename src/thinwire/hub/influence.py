@@ -1,11 +1,11 @@
-"""How much an update counts on a hub, by its length and by how often its owner sends.
+"""Weights each update on a hub by its norm and by how often its owner sends updates.
 
     share = min(1, bound median(norms) / norm) min(1, bound median(rates) / rate)
 
-A hub takes updates one by one, so the medians are over the last update of each connected owner.
-The rate is one update in the time since the owner's last one: without it, an owner that sends a
-hundred times as often would count a hundred times. An owner is a worker or, if the hub lists
-certificates, the name in one, so that nobody counts more by joining under many names.
+A hub applies updates one by one, so the medians are over the last update of each connected owner.
+The rate is the inverse of the time since the owner's last update. Without it, an owner that sends a
+hundred times as often would count a hundred times as much. An owner is a worker or, if the hub
+lists certificates, the name in a certificate, so that joining under many names gains no weight.
 
 The journal holds each update's divisor, its share included. So a replay needs neither norms nor
 times, and the bound may differ from one start to the next.
@@ -26,18 +26,18 @@ LOG = logging.getLogger("thinwire.hub")
 LEAST = 1e-9
 """The smallest share: the journal's divisor must stay finite."""
 SOONEST = 1e-3
-"""Seconds between two updates, at least, as rates are reckoned."""
+"""The minimum seconds between two updates that is assumed when computing a rate."""
 
 
 @dataclass
 class Habit:
-    """How an owner sends.
+    """Statistics of one owner's recent updates.
 
     Args:
-        norm: of its last update; 0 before the first.
-        rate: updates a second, by the time between its last two; 0 if unknown.
-        last: when the last one came; None if that was before the hub's start.
-        held: updates in a row that counted less than half.
+        norm: the norm of the last update; 0 before the first.
+        rate: updates per second, from the time between the last two; 0 if unknown.
+        last: the arrival time of the last update; None if that was before the hub started.
+        held: the number of consecutive updates with a share below one half.
     """
 
     norm: float = 0.0
@@ -48,10 +48,10 @@ class Habit:
 
 @dataclass
 class Influence:
-    """Limits what the updates of one owner do to a hub's model.
+    """Limits the influence of any one owner's updates on a hub's model.
 
     Args:
-        bound: how many times the median an update may be long, and an owner's rate may be high.
+        bound: the multiple of the median up to which an update's norm and rate count in full.
 
     Example:
         >>> influence, names = Influence(1.0), ("a", "b", "c")
@@ -69,9 +69,10 @@ class Influence:
         """Records the owner of a worker that joins.
 
         Args:
-            worker: its name.
-            owner: the name in its certificate, or its own.
-            members: all that the hub knows, this one among them, perhaps from before a restart.
+            worker: the worker's name.
+            owner: the name in the worker's certificate, or else the worker's name.
+            members: all workers that the hub knows, including this one and any from before a
+                restart.
         """
         if len(self._owners) > 2 * len(members):
             # The hub has forgotten workers that left long ago.
@@ -83,21 +84,21 @@ class Influence:
         self._habits.setdefault(owner, Habit(member.norm, member.rate))
 
     def owner_of(self, worker: str) -> str:
-        """Returns a worker's owner: the name in its certificate, or its own name."""
+        """Returns a worker's owner: the name in its certificate, or else the worker's name."""
         return self._owners.get(worker, worker)
 
     def keep(self, worker: str, member: Member) -> None:
-        """Writes what a restart needs into a worker's record."""
+        """Copies the owner's norm and rate into the worker's `Member`, to survive a restart."""
         habit = self._habits[self.owner_of(worker)]
         member.norm, member.rate = habit.norm, habit.rate
 
     def share(self, worker: str, norm: float, now: float, here: Iterable[str]) -> float:
-        """Returns how much the next update counts, from 0 to 1; remembers its norm and time.
+        """Returns an update's weight, from 0 to 1, and records its norm and arrival time.
 
         Args:
-            worker: the name of its sender.
-            norm: of the update, as the hub decodes it.
-            now: seconds.
+            worker: the name of the update's sender.
+            norm: the norm of the update, as the hub decodes it.
+            now: the current time in seconds.
             here: the names of all workers that are connected.
         """
         own = self._habits.setdefault(self.owner_of(worker), Habit())

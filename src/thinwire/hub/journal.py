@@ -1,12 +1,12 @@
-"""The journal: records on disk before they are acknowledged, and snapshots to start from.
+"""A hub's write-ahead journal, which stores records before they are acknowledged, and snapshots.
 
     journal-<n>.twj         8 bytes of magic, then records: length, CRC-32, content
-    journal-<n>.<at>.torn   what recovery cut off from that byte on
+    journal-<n>.<at>.torn   the tail from byte <at> that recovery has cut off
     snapshot-<n>.tws        the state before the first record of journal-<n>
 
-Records that are written together follow a mark: a record that names the byte where it stands. It
-was written when the disk had all before it. So a crash can break only what follows the last mark;
-that was never acknowledged, and recovery cuts it off. Anything else broken is damage.
+Each batch of records follows a *mark*, a record that contains its own byte offset. A mark is only
+written once everything before it is on disk. So a crash can corrupt only the data after the last
+mark, which was never acknowledged, and recovery truncates it. Any other corruption is disk damage.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ MAGIC = b"twhub\x00\x00\x01"
 HEAD = struct.Struct("<II")
 PAGE = 1 << 12
 STRIDE, STRIDES = 1 << 20, 512
-"""The fewest bytes of a snapshot that are written at a time, and the most such writes. A record
-that arrives meanwhile waits for one of them."""
+"""The minimum bytes per write of a snapshot, and the maximum number of such writes. A record that
+arrives during a snapshot waits for one of these writes."""
 MARK = b"\x00twmark\x00"
 """The first bytes of a mark; other records begin with their kind, which is not 0."""
 COPY = "Restore the folder from a copy"
@@ -50,7 +50,7 @@ OR_ANEW = f"{COPY}, or start a new run in another one"
 
 
 class Record(NamedTuple):
-    """One event, as the journal holds it.
+    """One serialized event in the journal.
 
     Args:
         check: CRC-32 of the content.
@@ -67,24 +67,24 @@ class Record(NamedTuple):
 
     @property
     def content(self) -> bytes:
-        """What a restart reads back."""
+        """The record's bytes without length and checksum, as a restart reads them back."""
         return b"".join(self.parts)
 
     def framed(self) -> tuple[bytes, ...]:
-        """Returns the content behind its length and its CRC-32."""
+        """Returns the record's parts, preceded by a header with its length and CRC-32."""
         return HEAD.pack(sum(len(part) for part in self.parts), self.check), *self.parts
 
 
 class Journal:
-    """The folder of one hub's state.
+    """Manages the journal files and snapshots in one hub's state folder.
 
     Args:
-        folder: created if it is missing.
+        folder: the state folder, which is created if it is missing.
 
     Attributes:
-        generation: of the file that is appended to; after `recover` the newest one, or -1.
-        size: bytes of that file.
-        snapshot_bytes: of the newest snapshot that was read or written.
+        generation: the number of the file being appended to; after `recover` the newest, or -1.
+        size: the size of that file in bytes.
+        snapshot_bytes: the size of the newest snapshot that was read or written.
 
     Raises:
         ConfigError: another hub uses the folder, or it cannot be written.
@@ -123,7 +123,7 @@ class Journal:
             "state, too, and damage it: make sure that none does",
             self.folder, error.strerror, log=LOG,
         )  # fmt: skip
-        # If that fails, too, the warning is true of other hubs on this machine as well.
+        # If this lock fails too, the warning also applies to other hubs on this machine.
         with suppress(OSError):
             here = os.fdopen(open_lock_of_machine(self.folder), "w")
             self._lock.close()
@@ -134,8 +134,8 @@ class Journal:
     def recover(self) -> tuple[bytes | None, Iterator[bytes]]:
         """Returns the last complete snapshot, and every record since, in order.
 
-        Read all records before anything is appended: only then is the part cut off that a crash
-        left incomplete.
+        Read all records before appending anything, since an incomplete tail from a crash is only
+        truncated at the end of the iteration.
 
         Raises:
             ConfigError: a file is missing or damaged, which no crash explains.
@@ -180,12 +180,12 @@ class Journal:
             put(part, MAGIC)
             part.rename(path)
             sync_folder(self.folder)
-        # With O_DSYNC a write returns when the disk has it: one call, not a second one to sync.
+        # With O_DSYNC a write returns once the data is on disk, which saves a separate sync call.
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_DSYNC)
         self.generation, self.size = generation, os.fstat(self._file).st_size
 
     def append(self, records: Sequence[Record]) -> None:
-        """Writes the records and returns when the disk has them."""
+        """Writes the records, and returns once they are on disk."""
         assert self._file is not None
         if not records:
             return
@@ -197,7 +197,7 @@ class Journal:
         self._forget(start // PAGE * PAGE, self.size // PAGE * PAGE)
 
     def snapshot(self, generation: int, parts: Sequence[bytes | memoryview]) -> None:
-        """Writes the state before that generation's first record, completely or not at all."""
+        """Atomically writes a snapshot of the state before that generation's first record."""
         size = sum(map(len, parts))
         stride, waiting = max(STRIDE, size // STRIDES), 0
         with written(self._snapshot(generation), MAGIC) as file:
@@ -224,9 +224,9 @@ class Journal:
         self._lock.close()
 
     def _forget(self, start: int, end: int) -> None:
-        """Frees the system's copy in memory of what is on the disk."""
-        # Only a restart reads it. The next write reuses that memory; fresh memory would cost more
-        # than the rest of the write.
+        """Drops a written byte range of the journal from the page cache."""
+        # Only a restart reads these bytes. The next write reuses their memory; fresh memory would
+        # cost more than the rest of the write.
         if end > start:
             assert self._file is not None
             linux.drop_from_page_cache(self._file, start, end - start)
@@ -269,7 +269,7 @@ class Journal:
 
 
 def record_at(data: memoryview, at: int) -> memoryview | None:
-    """Returns the record at that byte, or None if there is no complete one."""
+    """Returns the record at byte offset `at`, or None if there is no complete record."""
     if at + HEAD.size > len(data):
         return None
     length, check = HEAD.unpack_from(data, at)
@@ -277,19 +277,19 @@ def record_at(data: memoryview, at: int) -> memoryview | None:
     # A file that was extended but not written reads as zeros, whose checksum is right.
     if not length or len(record) < length or crc32(record) != check:
         return None
-    # A mark that names another byte was moved here.
+    # A mark that contains a different offset was moved here.
     if record[: len(MARK)] == MARK and record != mark(at):
         return None
     return record
 
 
 def mark(at: int) -> bytes:
-    """Returns the content of the mark that stands at that byte."""
+    """Returns the content of the mark for byte offset `at`."""
     return MARK + at.to_bytes(8, "little")
 
 
 def is_marked_behind(data: bytes, at: int) -> bool:
-    """Whether a mark follows that byte: then the disk once had all that precedes the mark."""
+    """Whether a mark follows offset `at`, which proves that the bytes before it were on disk."""
     found = data.find(MARK, at + HEAD.size)
     while found >= 0:
         if record_at(memoryview(data), found - HEAD.size) is not None:
@@ -327,10 +327,10 @@ _STATISTICS = struct.Struct("<Bd")
 
 @dataclass(frozen=True)
 class Joined:
-    """A worker joined.
+    """The journal event for a worker that joined.
 
     Args:
-        number: of the worker.
+        number: the worker's number.
         weight: the worker's weight.
         name: the worker's name.
     """
@@ -340,35 +340,35 @@ class Joined:
     name: str
 
     def record(self) -> Record:
-        """Returns it for the journal."""
+        """Serializes this event as a journal record."""
         return Record.of(_JOIN.pack(JOIN, self.number, self.weight) + self.name.encode())
 
 
 @dataclass(frozen=True)
 class Left:
-    """A worker left.
+    """The journal event for a worker that left.
 
     Args:
-        number: of the worker.
+        number: the worker's number.
     """
 
     number: int
 
     def record(self) -> Record:
-        """Returns it for the journal."""
+        """Serializes this event as a journal record."""
         return Record.of(_LEAVE.pack(LEAVE, self.number))
 
 
 @dataclass(slots=True)
 class Updated:
-    """An update was applied, or refused as too stale.
+    """The journal event for an update that was applied, or refused as too stale.
 
     Args:
-        number: of the worker.
-        sequence: of the update.
-        staleness: of the update when it arrived.
-        divisor: what it was divided by; infinite if it was refused.
-        frame: as it arrived.
+        number: the worker's number.
+        sequence: the update's sequence number.
+        staleness: the update's staleness when it arrived.
+        divisor: the number by which the update was divided; infinite if it was refused.
+        frame: the update's frame, as received.
         check: CRC-32 of the frame.
     """
 
@@ -380,7 +380,7 @@ class Updated:
     check: int
 
     def record(self) -> Record:
-        """Returns it for the journal."""
+        """Serializes this event as a journal record."""
         given = self.number, self.sequence, self.staleness, self.divisor
         head = _UPDATE.pack(UPDATE, *given)
         check = crc32_combine(crc32(head), self.check, len(self.frame))
@@ -389,33 +389,33 @@ class Updated:
 
 @dataclass(frozen=True)
 class LaidOut:
-    """The first worker with running statistics joined.
+    """The journal event for the first worker that joined with running statistics.
 
     Args:
-        layout: of its statistics.
+        layout: the layout of that worker's statistics.
     """
 
     layout: Any
 
     def record(self) -> Record:
-        """Returns it for the journal."""
+        """Serializes this event as a journal record."""
         return Record.of(bytes([LAYOUT]) + json.dumps(self.layout).encode())
 
 
 @dataclass(frozen=True)
 class Averaged:
-    """The running statistics that came with an update were counted.
+    """The journal event for averaging in the running statistics that came with an update.
 
     Args:
-        most: they counted as one of at most so many.
-        body: of their frame.
+        most: the upper limit on the divisor of the running mean; see `HubStatistics.add`.
+        body: the body of the statistics frame.
     """
 
     most: float
     body: bytes
 
     def record(self) -> Record:
-        """Returns it for the journal."""
+        """Serializes this event as a journal record."""
         return Record.of(_STATISTICS.pack(STATISTICS, self.most) + self.body)
 
 

@@ -1,4 +1,4 @@
-"""What a hub and its workers share: limits, frames in pieces, and reasons why a hub refuses."""
+"""The protocol between a hub and its workers: size limits, frame splitting and reject codes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from thinwire.errors import ThinwireError
 from thinwire.hub.hub_pb2 import Piece
 
 PIECE_BYTES = 1 << 20
-"""A longer reply is sent in several messages."""
+"""The maximum size of a reply that is sent as one message. Longer replies are split."""
 SHORT_BYTES = 1 << 17
-"""Bytes of a piece of such a reply, and of a worker's longer updates. Each piece shows that its
-sender is there, so a slow line must carry one within the hub's timeout."""
+"""The piece size in bytes for split replies and for a worker's longer updates.
+
+Each piece shows that its sender is alive, so a slow link must carry one within the hub's timeout.
+"""
 LEAST_BYTES = 1 << 12
-"""The fewest bytes of any piece but the last: each takes extra memory until its frame is there."""
+"""The minimum size of all but the last piece. Each piece uses memory until its frame is whole."""
 MESSAGE_BYTES = PIECE_BYTES + (1 << 22)
-"""The longest message; a description of many tensors is the longest there is."""
+"""The maximum message size in bytes. The longest messages are descriptions of many tensors."""
 
 OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
@@ -27,7 +29,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", 15_000),
     ("grpc.keepalive_timeout_ms", 15_000),
     # Any data is a sign of life. Do not wait for the answers to pings and new settings: a relay may
-    # hold megabytes before them, which take minutes on a slow line.
+    # buffer megabytes ahead of them, which take minutes on a slow link.
     ("grpc.http2.ping_timeout_ms", 3_600_000),
     ("grpc.http2.settings_timeout", 3_600_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -38,22 +40,22 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.so_reuseport", 0),
 )
 DIALLING: tuple[tuple[str, int], ...] = (
-    # Beside what its name says, it limits one try to connect: TCP, TLS and HTTP/2 take three round
-    # trips, and each lost packet costs a second.
+    # Despite its name, this also limits each connection attempt. TCP, TLS and HTTP/2 take three
+    # round trips, and each lost packet costs a second.
     ("grpc.min_reconnect_backoff_ms", 10_000),
-    # Otherwise the channels of one process would share a failed connection, and its wait.
+    # Otherwise the channels of one process would share a failed connection and its backoff.
     ("grpc.use_local_subchannel_pool", 1),
 )
-"""Further options of a worker's side, which connects to a hub."""
+"""Additional gRPC options for the worker's side of a connection."""
 
 
 def pieces(*parts: Bytes, base: int = 0, whole: int = PIECE_BYTES) -> Iterator[Piece]:
-    """Yields the pieces of a frame, each copied when it is asked for.
+    """Yields the pieces of a frame, copying each piece only when it is requested.
 
     Args:
-        parts: of the frame; a frame of a single part is never copied as a whole.
-        base: the version that an update begins from.
-        whole: the most bytes that are sent as one piece.
+        parts: the parts of the frame. A single-part frame is never copied as a whole.
+        base: the model version on which an update is based.
+        whole: the maximum size in bytes of a frame that is sent as one piece.
     """
     data = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
     size = whole if len(data) <= whole else SHORT_BYTES
@@ -62,40 +64,40 @@ def pieces(*parts: Bytes, base: int = 0, whole: int = PIECE_BYTES) -> Iterator[P
 
 
 LONGEST = 500
-"""The most characters of an error that a hub sends: the caller may have chosen some of them."""
+"""The maximum length of a hub's error message, which may contain text chosen by the caller."""
 
 
 class RejectCode(Enum):
-    """Why a hub refuses; each reason has its own gRPC status code."""
+    """The reasons for which a hub rejects a request, each with its own gRPC status code."""
 
     VERSION = "UNIMPLEMENTED"
     """The caller's release cannot train with the hub's."""
     TOKEN = "UNAUTHENTICATED"
-    """No token, or a wrong one."""
+    """The token is missing or wrong."""
     CERTIFICATE = "PERMISSION_DENIED"
-    """Its certificate is valid, but has no accepted name."""
+    """The caller's certificate is valid, but has no accepted name."""
     SETTINGS = "INVALID_ARGUMENT"
-    """It asks for other settings than the hub's."""
+    """The caller's settings differ from the hub's."""
     MODEL = "FAILED_PRECONDITION"
-    """Its tensors are not the hub's."""
+    """The caller's tensors differ from the hub's."""
     RUN = "NOT_FOUND"
-    """A frame of another run."""
+    """The frame belongs to another run."""
     REPLAY = "ALREADY_EXISTS"
-    """A sequence number that was applied before, with other content."""
+    """The sequence number was already applied, with different content."""
     NONFINITE = "OUT_OF_RANGE"
-    """A NaN or an infinity."""
+    """The update contains a NaN or an infinity, or would make the model infinite."""
     FRAME = "DATA_LOSS"
-    """Bytes that are no frame: truncated, altered, or of the wrong kind."""
+    """The frame is truncated, corrupted, or of the wrong kind."""
     ORDER = "ABORTED"
     """A message at the wrong time: a sequence number was skipped, or the worker has not joined."""
     LIMIT = "RESOURCE_EXHAUSTED"
-    """Too large, too many, too fast."""
+    """A limit on size, count or rate was exceeded."""
     AGAIN = "UNAVAILABLE"
     """The hub shuts down, or the worker was silent for too long; it reconnects by itself."""
 
 
 class Rejected(ThinwireError):
-    """The hub refuses a worker or its message; nothing of the hub's state has changed.
+    """The hub rejects a worker or its message. The hub's state is unchanged.
 
     Args:
         why: the reason.

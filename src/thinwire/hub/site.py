@@ -1,11 +1,11 @@
 """A site as one worker of a hub: its ranks hold one replica, and the first one talks to the hub.
 
 For a round the first rank gathers the whole model into host memory, one block after another, runs
-the round like any other worker, and sends each rank its part of the new model. So machines with one
-GPU and with eight are equal workers of a hub.
+the round like any other worker, and sends each rank its part of the new model. So the hub treats a
+machine with one GPU and a machine with eight alike.
 
-Cost: the first rank compresses the whole model, and holds it with its residual; inside the site
-each rank's part goes there and back once a round, in the model's dtype.
+Cost: the first rank compresses the whole model, and holds the model and its residual. Within the
+site, each rank's part is sent to the first rank and back once per round, in the model's dtype.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ SPEAKER = "speaker"
 
 
 class HubConnection(Group):
-    """What a site needs of the group with which its first rank joins the hub: see `HubGroup`.
+    """The interface through which a site's first rank joins a hub. `HubGroup` implements it.
 
     Attributes:
-        files: the text of the files that belong beside the site's model, by name.
+        files: the contents of the files that accompany the site's model, by name.
         layout: the layers of that model that keep running statistics.
     """
 
@@ -73,10 +73,10 @@ class HubConnection(Group):
 
 
 class HubSite(Group):
-    """The ranks of a site: each of their rounds is one round of the worker that they form.
+    """A group in which the ranks of a site act together as one worker of a hub.
 
     Args:
-        hub: the first rank joins it with the whole model.
+        hub: the group through which the first rank joins the hub with the whole model.
 
     Attributes:
         speaker: on the first rank, the hub's worker, whose parameters are the whole model's.
@@ -105,10 +105,10 @@ class HubSite(Group):
         return members
 
     def _announce(self, worker: Worker) -> None:
-        """Logs nothing: the speaker has."""
+        """Logs nothing, since the speaker has already logged the announcement."""
 
     def join(self, worker: Worker) -> None:
-        """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
+        """Joins the hub; all ranks adopt the hub's parameters and its H."""
         worker.run_coroutine(join_site(worker))
         self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
         whole = worker.run_coroutine(whole_parameters(worker.named, worker.site, worker.at_site))
@@ -131,7 +131,7 @@ class HubSite(Group):
         worker.run_coroutine(self._broadcast_model(worker, None))
 
     def _enter(self, worker: Worker, whole: Given) -> None:
-        # A worker has an optimizer. This one never steps: the ranks' own optimizers do.
+        # A worker needs an optimizer. This one never steps, since the ranks' own optimizers do.
         idle = torch.optim.SGD([p for _, p in named_parameters(whole)], lr=0.0)
         _, self.speaker = self.hub.enter(whole, idle, self._options, None)
         if (statistics := statistics_in(worker.shared)) is not None:
@@ -170,7 +170,7 @@ class HubSite(Group):
         self.hub.release()
 
     def save(self) -> dict[str, Any]:
-        """Returns what the first rank needs to resume with its residual."""
+        """Returns the speaker's state with its residual on the first rank; elsewhere {}."""
         return {} if self.speaker is None else {SPEAKER: save(self.speaker, self.hub, 0)}
 
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:

@@ -1,4 +1,4 @@
-"""A hub's state: model, workers, and messages that it can repeat; and the state's snapshots."""
+"""A hub's state (model, workers and replayable messages), and its snapshot format."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ BUCKETS = 24
 
 @dataclass
 class Member:
-    """A worker the hub knows, live or not.
+    """The hub's record of one worker, which may or may not be live.
 
     Args:
-        number: its rank in frames, from 1.
-        weight: its weight, if the hub counts by weight.
-        sequence: how many of its updates were answered; its next one has this number.
-        applied: how many of those were applied.
-        stamp: updates applied to the model it last received.
-        check: CRC-32 of its last update, by which the hub recognizes it if it comes again.
-        taken: whether that update was applied.
-        live: whether it has joined, and has neither left nor been silent for too long.
-        norm: of its last update, if the hub has a bound.
-        rate: its updates a second, if the hub has a bound.
+        number: the worker's rank in frames, starting at 1.
+        weight: the worker's weight, if the hub counts by weight.
+        sequence: the number of answered updates, which is the next update's sequence number.
+        applied: the number of those updates that were applied.
+        stamp: the number of updates in the model that the worker last received.
+        check: the CRC-32 of the last update, by which the hub recognizes a resent update.
+        taken: whether the last update was applied.
+        live: whether the worker has joined, and has neither left nor timed out.
+        norm: the norm of the last update, if the hub has a bound.
+        rate: the number of updates per second, if the hub has a bound.
     """
 
     number: int
@@ -60,9 +60,9 @@ class Stretch:
     """The ring's entries from one version to the last.
 
     Args:
-        entries: in order.
-        size: their bytes.
-        check: CRC-32 of the entries, end to end.
+        entries: the entries, in order.
+        size: the total size of the entries in bytes.
+        check: the CRC-32 of the concatenated entries.
     """
 
     entries: list[bytes]
@@ -71,10 +71,10 @@ class Stretch:
 
 
 class Ring:
-    """The newest entries, each of which leads from one version to the next, up to a size.
+    """A size-limited buffer of recent entries, each leading from one model version to the next.
 
     Args:
-        bound: the most bytes.
+        bound: the maximum total size of the entries in bytes.
         last: the version after the last entry.
     """
 
@@ -86,21 +86,21 @@ class Ring:
 
     @property
     def first(self) -> int:
-        """The least version that an entry starts from."""
+        """The oldest version from which an entry starts."""
         return self.last - len(self.entries)
 
     @property
     def size(self) -> int:
-        """Bytes of the entries."""
+        """The total size of the entries in bytes."""
         return self._marks[-1][0] - self._marks[0][0]
 
     def push(self, stamp: int, start: bytes, rest: tuple[bytes, int] = (b"", 0)) -> None:
         """Adds the entry that leads from `last` to `last + 1`; drops the oldest above the bound.
 
         Args:
-            stamp: updates applied to the model that it leads to.
+            stamp: the number of updates in the model to which the entry leads.
             start: the entry's first bytes.
-            rest: the bytes after them, and their CRC-32, which the caller knows.
+            rest: the entry's remaining bytes, and their precomputed CRC-32.
         """
         more, check = rest
         size, before = self._marks[-1]
@@ -129,31 +129,31 @@ class Ring:
         return Stretch(entries, size, crc32_combine(first, both, size))
 
     def stamp(self, version: int) -> int | None:
-        """Returns the stamp of the entry that led to `version`, or None where it is gone."""
+        """Returns the stamp of the entry that led to `version`, or None if it was dropped."""
         at = version - self.first - 1
         return self.entries[at][0] if 0 <= at < len(self.entries) else None
 
 
 @dataclass
 class HubState:
-    """Everything a hub must not lose; `Core` changes it in place.
+    """The durable state of a hub, which `Core` changes in place.
 
     Args:
         anchor: (d,) float32: the model at `version`, as workers receive it.
-        residual: (d,) float32: with `Stream`, what is not sent yet; the model is anchor + residual.
-        touched: (d,) int64: with `Exact`, the version at which each entry last changed.
+        residual: (d,) float32: with `Stream`, the unsent changes; the model is anchor + residual.
+        touched: (d,) int64: with `Exact`, the version at which each element last changed.
         outer: the outer step's state.
-        ring: entries that lead from version to version.
-        version: of `anchor`.
-        applied: updates applied.
-        unsent: of those, how many since the stream's last frame.
-        refused: updates refused as too stale.
-        staleness: the sum over all updates.
-        members: by name; those that have left stand in the order in which they did.
-        histogram: updates by staleness, see `BUCKETS`.
-        rounds: of the run. A worker's update ends the round after the one that it last heard of.
-        reached: by a member's number, the value of `rounds` that it last received.
-        statistics: the running statistics of the model, such as BatchNorm's.
+        ring: the recent entries that lead from one version to the next.
+        version: the version of `anchor`.
+        applied: the number of applied updates.
+        unsent: the number of updates applied since the stream's last frame.
+        refused: the number of updates refused as too stale.
+        staleness: the total staleness of all updates.
+        members: the workers by name. Workers that have left are ordered by when they left.
+        histogram: the number of updates per staleness bucket; see `BUCKETS`.
+        rounds: the run's round count. A worker's update ends the round after the last one it saw.
+        reached: the value of `rounds` that each member last received, by member number.
+        statistics: the running statistics of the model, such as those of BatchNorm layers.
     """
 
     anchor: Tensor
@@ -184,7 +184,7 @@ class HubState:
 
     @property
     def stamp(self) -> int:
-        """Updates applied to the model that workers receive now."""
+        """The number of updates in the model that workers receive now."""
         return self.applied if self.residual is None else self.applied - self.unsent
 
     def stamp_of(self, member: Member, base: int) -> int:
@@ -211,8 +211,8 @@ def first_state(exchange: Hub, model: Tensor) -> HubState:
     """Returns the state of a hub that nobody has joined.
 
     Args:
-        exchange: the rules.
-        model: (d,) float32, the first model.
+        exchange: the hub's rules for applying updates and replying.
+        model: the initial model, (d,) float32.
     """
     exact, shared = (isinstance(exchange.downlink, kind) for kind in (Exact, Stream))
     return HubState(
@@ -234,11 +234,11 @@ DTYPES = {"float32": torch.float32, "int64": torch.int64}
 
 
 def encode(state: HubState, about: dict[str, Any]) -> list[bytes | memoryview]:
-    """Returns the parts of a snapshot; they do not change when the state does.
+    """Serializes the state into snapshot parts, which later state changes do not affect.
 
     Args:
-        state: of the hub.
-        about: what a restart compares: settings, tensors, run.
+        state: the hub's state.
+        about: the settings, tensors and run, which a restart compares with its own.
     """
     tensors = {key: t for key, name in VECTORS.items() if (t := getattr(state, name)) is not None}
     tensors |= {f"outer/{name}": tensor for name, tensor in state.outer.items()}
@@ -261,7 +261,7 @@ def encode(state: HubState, about: dict[str, Any]) -> list[bytes | memoryview]:
         },
     }
     text = json.dumps(head).encode()
-    # Into memory that the last snapshot left: a fresh one takes four times as long to fill.
+    # Copy into the last snapshot's memory, since fresh memory takes four times as long to fill.
     copies = [host.bytes_of(host.empty(len(t), t.dtype).copy_(t)) for t in tensors.values()]
     entries = [entry for _, entry in state.ring.entries]
     return [len(text).to_bytes(8, "little"), text, *copies, *entries]
@@ -274,11 +274,11 @@ def about_of(content: bytes) -> dict[str, Any]:
 
 
 def decode(content: bytes, memory: int) -> HubState:
-    """Returns the state that `encode` wrote.
+    """Restores a hub's state from a snapshot that `encode` wrote.
 
     Args:
-        content: of a snapshot.
-        memory: bytes of the ring.
+        content: the snapshot's bytes.
+        memory: the size limit of the ring in bytes.
     """
     head, at = _head(content)
     view, tensors = memoryview(content), {}
@@ -291,7 +291,7 @@ def decode(content: bytes, memory: int) -> HubState:
     for stamp, length in zip(head["ring"]["stamps"], head["ring"]["lengths"], strict=True):
         ring.push(stamp, bytes(view[at : at + length]))
         at += length
-    # An older hub has counted only each member's own rounds.
+    # Snapshots of older hubs only count each member's own rounds.
     own = [(member["number"], member["sequence"]) for member in head["members"].values()]
     reached = dict(head.get("reached", own))
     known = head.get("statistics", {"layout": [], "counts": []})
@@ -310,7 +310,7 @@ def decode(content: bytes, memory: int) -> HubState:
 
 
 def check_same_run(saved: dict[str, Any], own: dict[str, Any], folder: object) -> None:
-    """Raises a ConfigError where a state belongs to other settings or another model."""
+    """Raises a ConfigError if a saved state belongs to other settings or another model."""
     found = mismatch(without_memory(saved), without_memory(own), strict=True)
     if found is not None:
         _, what, there, here = found
@@ -327,56 +327,56 @@ def _head(content: bytes) -> tuple[dict[str, Any], int]:
 
 
 HIGHEST = 1e38
-"""The largest magnitude that an entry of a model may have; float32 ends at 3.4e38."""
+"""The largest allowed magnitude of a model's elements; the float32 maximum is 3.4e38."""
 _UP = 2.0**-23
-"""Rounding makes a sum in float32 larger by less than this part of it."""
+"""An upper bound on the relative increase of a float32 sum through rounding."""
 
 
 class MagnitudeBound:
-    """Upper bounds of the magnitudes in a hub's vectors, raised by whatever is added to them.
+    """Upper bounds on the magnitudes in a hub's vectors, raised with every addition to them.
 
-    While the bounds are low, no sum of two entries can overflow. The entries themselves are read
-    only if the bounds have become too high: that costs more than a step. The answers depend on the
-    entries alone, so a replay gets the same ones.
+    While the bounds are low, no sum of two elements can overflow. The elements themselves are only
+    scanned once the bounds are too high, since a scan costs more than a step. The results depend
+    only on the elements, so a replay gets the same results.
 
     Args:
-        state: of the hub.
+        state: the hub's state.
     """
 
     def __init__(self, state: HubState) -> None:
         self._state = state
-        # Updates change `anchor`; with a stream they change `residual`, and its frames `anchor`.
+        # Updates change `anchor`. With a stream they change `residual`, and frames change `anchor`.
         self._moved, self._anchor = inf, 0.0 if state.residual is None else inf
 
     def room(self, n: int) -> float:
-        """Returns by how much n updates may change entries before the entries must be read."""
+        """Returns the total magnitude that n updates may add before the vectors need a scan."""
         return HIGHEST * (1 - n * _UP) - self._anchor - self._moved
 
     def took(self, size: float) -> None:
-        """Counts an update for which there was room."""
+        """Raises the bound for an update of magnitude `size` that fit within `room`."""
         self._moved = _raised(self._moved + size)
 
     def admit_update(self, size: float) -> bool:
-        """Whether an update may change entries by so much; counts it if so."""
+        """Whether an update of magnitude `size` is allowed; if so, raises the bound."""
         if not self._anchor + self._moved + size <= HIGHEST:
             self._look()
         return self._counted(self._moved + size)
 
     def comes_to(self, size: float) -> bool:
-        """Whether the vector that updates change may hold entries so large; counts it if so."""
+        """Whether the updated vector may reach magnitude `size`; if so, sets the bound to it."""
         if not self._anchor + size <= HIGHEST:
             self._look()
         return self._counted(size)
 
     def admit_frame(self, size: float) -> bool:
-        """Whether a frame of the stream may hold values so large; counts it if so."""
-        # `anchor` and `residual` are seldom largest in the same entry, so with a limit of HIGHEST
+        """Whether a stream frame of magnitude `size` is allowed; if so, raises the bounds."""
+        # `anchor` and `residual` are seldom largest in the same element, so with a limit of HIGHEST
         # the sum of their bounds would hold back harmless frames.
         if not self._anchor + size <= 2 * HIGHEST:
             self._look()
         if not self._anchor + size <= 2 * HIGHEST:
             return False
-        # A compressed frame may hold more of an entry than was left to send.
+        # A compressed frame may contain a larger value than the residual's element.
         self._anchor, self._moved = _raised(self._anchor + size), _raised(self._moved + size)
         return True
 
@@ -395,28 +395,27 @@ class MagnitudeBound:
 
 
 def _raised(bound: float) -> float:
-    # Each step rounds entries to float32, perhaps up, and the bound must stay above them.
+    # Each step rounds elements to float32, possibly upwards, and the bound must stay above them.
     return bound * (1 + _UP)
 
 
 # The workers that a hub knows: which are live, when each last sent something, their numbers.
 
 MOST_MEMBERS = 65535
-"""Numbers that a frame and the journal can name: 16 bits, and 0 is the hub's own."""
+"""The number of worker IDs that fit in frames and the journal: 16 bits, less 0 for the hub."""
 
 
 @dataclass
 class Members:
     """The workers in a hub's state, and when the hub last received something from each live one.
 
-    Members that have left stand in the state in the order in which they left. When all numbers are
-    taken, a new worker gets the number of the one that has been gone the longest, which the hub
-    then forgets.
+    The state orders departed members by when they left. When all numbers are taken, a new worker
+    gets the number of the member that has been gone the longest, which the hub then forgets.
 
     Args:
-        state: of the hub; its members are changed.
+        state: the hub's state, whose members are changed in place.
         timeout: seconds of silence after which a worker is lost.
-        most_live: workers that may be live at once.
+        most_live: the maximum number of live workers.
     """
 
     state: HubState
@@ -466,7 +465,7 @@ class Members:
         return next(m.number for m in self.state.members.values() if not m.live)
 
     def enter(self, name: str, number: int, weight: float) -> Member:
-        """Returns the worker of that name and number, which is live from now on.
+        """Marks the worker with the given name and number as live, and returns its record.
 
         Another worker that had this number before is forgotten.
         """
@@ -490,7 +489,7 @@ class Members:
         if member is None:
             return None
         member.live = False
-        # Members that have left stand in the order in which they left.
+        # Reinsert the member, to keep departed members ordered by when they left.
         self.state.members[name] = self.state.members.pop(name)
         return Left(member.number).record()
 
@@ -502,7 +501,7 @@ class Members:
         ]
 
     def excuse(self, seconds: float) -> None:
-        """Takes so many seconds off each worker's silence, since the hub itself did not run."""
+        """Discounts `seconds` from each worker's silence, for time in which the hub did not run."""
         for name in self._here:
             if name in self.last_seen:
                 self.last_seen[name] += seconds

@@ -1,12 +1,12 @@
-"""The running statistics of a hub's model, such as BatchNorm's.
+"""Averages the running statistics of a hub's model, such as those of BatchNorm layers.
 
-A worker sends the layers that its local steps have changed behind its update, and the hub sends all
-layers that it knows behind its reply. The hub keeps a running mean s of each layer:
+After its update, a worker sends the layers that its local steps have changed. After its reply, the
+hub sends all layers that it knows. The hub keeps a running mean s of each layer:
 
     s = s + (sent - s) / min(times that the layer was sent, the update's divisor)
 
 By default the divisor is the number of live workers. So with one worker the hub holds that worker's
-values, and with N about the mean of their last ones.
+values, and with N workers approximately the mean of their latest values.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from thinwire.local_steps.worker.statistics import Layout
 
 DTYPES = ("float64", "float32", "float16", "bfloat16", "int64", "int32")
 MOST = 1 << 24
-"""The most entries of statistics that a hub keeps; ResNet-152 has 151,000."""
+"""The maximum number of statistics elements that a hub keeps; ResNet-152 has 151,000."""
 
 
 def read_layout(given: Any) -> Layout | None:
-    """Returns the layout that a worker has sent, or None if it is none that a hub can keep.
+    """Validates the layout that a worker has sent; returns None if it is invalid or too large.
 
     Example:
         >>> read_layout([[["norm.running_mean", [3], "float32"]]]) is None, read_layout([[3]])
@@ -52,7 +52,7 @@ def read_layout(given: Any) -> Layout | None:
 
 
 def sizes_of(layout: Layout) -> list[int]:
-    """Returns the entries of each layer."""
+    """Returns the number of elements in each layer."""
     return [sum(prod(shape) for _, shape, _ in layer) for layer in layout]
 
 
@@ -61,9 +61,9 @@ class HubStatistics:
     """The statistics that a hub holds.
 
     Args:
-        layout: of the first worker that had any; empty until then.
+        layout: the layout of the first worker that had statistics; empty until then.
         layers: the running mean of each layer that a worker has sent.
-        counts: how often each of these was sent.
+        counts: the number of times that each of those layers was sent.
     """
 
     layout: Layout = field(default_factory=list)
@@ -79,7 +79,7 @@ class HubStatistics:
         return bool(own) and theirs == own
 
     def add(self, sent: Layers, most: float) -> None:
-        """Counts a worker's layers as one of at most so many, which is 1 or more."""
+        """Adds a worker's layers to the running means. `most`, at least 1, caps the divisor."""
         for number, values in sent.items():
             count = self.counts[number] = self.counts.get(number, 0) + 1
             if (n := min(count, most)) > 1:
