@@ -1,4 +1,4 @@
-"""`thinwire run --log FILE`: a `RunLog` of a script that knows nothing of it."""
+"""`thinwire run --log FILE` writes a `RunLog` for an unmodified script."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from thinwire.runs.log import RunLog
 GAP = 60.0
 """The most seconds between two points of the curves, unless a round takes longer."""
 _NUMBERS = count(1)
-"""Counts the logs of this process: each optimizer has its own."""
+"""Numbers the logs of this process, since each optimizer writes a separate log."""
 
 
 def log_rounds(optimizer: LocalSGD, file: str) -> None:
@@ -38,7 +38,7 @@ def log_rounds(optimizer: LocalSGD, file: str) -> None:
 
 
 class CommandLog:
-    """Writes a line for each round, and now and then one with the saving and the waits.
+    """Logs every round, and periodically the traffic saved over DDP and the time spent waiting.
 
     The file is opened after the first round: only then is it known whether the run resumes.
     """
@@ -51,7 +51,7 @@ class CommandLog:
         self._at_last_point, self._gave_up = (0.0, 0.0), False
 
     def round_ended(self, report: RoundReport) -> None:
-        """Writes a round. If the file fails, it warns once, and training goes on."""
+        """Logs a round. If writing fails, this warns once, and training continues."""
         runner, self._lost = self._runner, None
         if self._gave_up or not runner.worker.members.speaks_for_machine:
             return
@@ -67,11 +67,11 @@ class CommandLog:
             )
 
     def peer_lost(self, error: Exception) -> None:
-        """Notes why the run fails, unless a further round follows."""
+        """Records the error as the cause of the run's failure, unless another round follows."""
         self._lost = TransportError(str(error))  # The error's traceback would keep the runner.
 
     def close(self, process: int) -> None:
-        """Ends the log with how the script has ended."""
+        """Ends the log with the script's outcome, if called in the process with ID `process`."""
         if self._log is None or process != os.getpid():
             return
         with suppress(OSError):  # A report then calls the run unfinished.

@@ -1,4 +1,4 @@
-"""RunLog: writes what a run did as JSON lines, readable whenever it stops, and to other loggers."""
+"""`RunLog` records a run as JSON lines that survive interruptions, and feeds other loggers."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from thinwire.version import __version__
 
 
 class Sink(Protocol):
-    """Another place for the same lines: `TensorBoard`, `WeightsAndBiases`, or one of your own."""
+    """An extra destination for log lines: `TensorBoard`, `WeightsAndBiases`, or your own class."""
 
     def start(self, name: str, head: dict[str, Any]) -> None:
-        """Takes the log's name and its first line."""
+        """Starts the log, given its name and its first line."""
 
     def write(self, event: str, record: dict[str, Any]) -> None:
-        """Takes one more line."""
+        """Writes one log line."""
 
     def close(self) -> None:
         """Ends the log: no more lines follow."""
@@ -49,32 +49,33 @@ class RunLog:
 
     The first line is a `start` with versions, machine and settings; the last an `end` whose
     status is "done", "interrupted" or "failed". Every line has `t`, seconds since the start.
-    Between them go what `thinwire report` reads (docs/reference/formats.md): a `round` line a round
-    (`Measured` makes them) and an `evaluation` line whenever the model was tested.
+    The lines between them are read by `thinwire report` (docs/reference/formats.md): one `round`
+    line per round, which `Measured` writes, and an `evaluation` line for each test of the model.
 
     A program that is resumed passes `from_step=snapshots.step`. With the same file the log
     continues there; with another one, the report joins both.
 
     Args:
-        command: what was run: a subcommand or a recipe.
-        seed: of the run; None if nothing in it is random.
+        command: the name of the subcommand or recipe that is run.
+        seed: the run's seed; None if the run uses no random numbers.
         settings: the run's other settings, as plain data.
-        file: where to write; None for `runs/<command>-<time>.jsonl`. If another process writes this
-            file already, as when all ranks name the same, the log goes to a file beside it.
-        task: what was learned; the report draws runs of one task together.
+        file: the log's path; None for `runs/<command>-<time>.jsonl`. If another process already
+            writes this file, as when all ranks pass the same path, the log goes to a file beside
+            it.
+        task: the name of the training task. The report plots runs of the same task together.
         method: the method's name in the report.
-        parameters: d; None if several models or none are trained.
+        parameters: the model's parameter count; None if several models or none are trained.
         from_step: the local step after which the run continues; None or 0 for a new run. The lines
             that the file has up to that step are kept.
-        also: where else the lines go.
+        also: additional sinks that receive the lines.
 
     Attributes:
-        file: where the lines are.
-        from_step: as it was passed, or 0.
-        last_round: the last `round` line that the file had up to that step, or nothing.
+        file: the path that the log is written to.
+        from_step: the `from_step` argument, or 0.
+        last_round: the last `round` line that the file had up to that step; empty if there is none.
 
     Raises:
-        ConfigError: the file cannot be written; or the run is resumed in a file that is no log.
+        ConfigError: the file cannot be written, or the run is resumed in a file that is not a log.
 
     Example:
         >>> import tempfile, thinwire as tw
@@ -182,7 +183,7 @@ class TensorBoard:
     """Writes every number of a run's lines as a scalar that TensorBoard shows, by local step.
 
     Args:
-        folder: of event files; each run gets a folder of its name in it.
+        folder: the folder for event files. Each run gets a subfolder with the run's name.
 
     Raises:
         ConfigError: the extra is not installed.
@@ -201,7 +202,7 @@ class TensorBoard:
         from torch.utils.tensorboard.writer import SummaryWriter
 
         self._writer = SummaryWriter(str(self._folder / name))
-        # Four spaces make it text in Markdown, as long as each value keeps to its line.
+        # A four-space indent makes Markdown show the text verbatim, if each value is on one line.
         lines = (f"    {one_line(f'{key}: {value}')}" for key, value in head.items())
         self._writer.add_text("run", "\n".join(lines))
 
@@ -220,7 +221,7 @@ class WeightsAndBiases:
 
     Args:
         project: the project's name.
-        folder: where its files go.
+        folder: the folder for the wandb files.
         mode: "offline" or "online".
 
     Raises:
@@ -264,7 +265,7 @@ class WeightsAndBiases:
 
 
 def numbers(record: dict[str, Any]) -> dict[str, float]:
-    """Returns the entries of a line that a curve can be drawn of.
+    """Returns the numeric fields of a log line that can be plotted.
 
     Example:
         >>> numbers({"loss": 0.5, "repaired": False, "dropped": (), "step": 3})
@@ -290,7 +291,7 @@ def _needs(package: str) -> None:
 
 RUNS = Path("runs")
 MOST = 1000
-"""Names that are tried for one log."""
+"""The maximum number of file names that are tried for one log."""
 _OURS: WeakSet[TextIO] = WeakSet()
 """Logs that this process has open."""
 
@@ -299,11 +300,11 @@ def new_file(name: str, rank: int | None) -> Path:
     """Creates an empty log in `runs`, under a name that is free, and returns its path.
 
     Args:
-        name: the first part of its name.
-        rank: of this process among several.
+        name: the prefix of the file name.
+        rank: this process's rank; None if it is the only process.
 
     Raises:
-        ConfigError: it cannot be created.
+        ConfigError: the file cannot be created.
     """
     whose = f"-rank{rank}" if rank else ""
     first = RUNS / f"{name}{whose}.jsonl"
@@ -311,7 +312,7 @@ def new_file(name: str, rank: int | None) -> Path:
         RUNS.mkdir(exist_ok=True)
         for path in _names(first):
             try:
-                path.open("x").close()  # Two processes may come to the same name at once.
+                path.open("x").close()  # Two processes may pick the same name at once.
                 return path
             except FileExistsError:
                 continue
@@ -329,15 +330,15 @@ def open_log(
     """Opens a log to append lines to it.
 
     Args:
-        file: where the caller wants it.
+        file: the requested path.
         from_step: the local step after which its last run continues; None to begin a new file.
-        rank: of this process among several.
+        rank: this process's rank; None if it is the only process.
 
     Returns:
-        Where it is, the open file, and the lines that it keeps.
+        The actual path, the open file, and the existing lines that are kept.
 
     Raises:
-        ConfigError: it cannot be written, or the run is to continue in a file that is no log.
+        ConfigError: the file cannot be written, or the run is resumed in a file that is not a log.
     """
     check_writable(file)
     own = file if rank is None else file.with_name(f"{file.stem}-rank{rank}{file.suffix}")
@@ -378,14 +379,14 @@ def _names(first: Path) -> Iterator[Path]:
 
 
 def _opened(file: Path) -> TextIO | None:
-    """Returns the file, open to append; None if another process writes it."""
+    """Opens a file for appending; returns None if another process is writing it."""
     try:
         while True:
             lines = file.open("a", encoding="utf-8")
             if _taken(lines):
                 lines.close()
                 return None
-            # Its name may have gone to a new file since it was opened.
+            # The path may have been replaced with a new file since it was opened.
             if not os.path.exists(file) or os.path.samestat(
                 os.fstat(lines.fileno()), os.stat(file)
             ):
@@ -410,17 +411,17 @@ def _taken(lines: TextIO) -> bool:
 
 
 def _lines_up_to(file: Path, step: float) -> tuple[list[Line], bytes]:
-    """Returns what a log keeps if its last run is resumed after that step: the lines, and as bytes.
+    """Returns the log lines to keep when the last run resumes after `step`, parsed and as bytes.
 
-    That is all but the lines of steps that will be taken again, the line with the run's end, and a
-    last line that was cut short. The bytes are UTF-8, whatever encoding the file has.
+    This drops the lines of steps that will be repeated, the run's `end` line, and a truncated last
+    line. The bytes are UTF-8, whatever encoding the file has.
 
     Raises:
         ConfigError: the file holds something other than a log, which would be lost.
     """
     data = read_at_most(file, LARGEST) if file.is_file() else b""
     encoding = encoding_of(data)
-    # Bytes that are no UTF-8 stay as they are: they may be a user's text.
+    # Preserve bytes that are not valid UTF-8, since they may be a user's text.
     errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
     entries = list(entries_of(data.decode(encoding, errors)))
     if entries and entries[-1][2] is None and entries[-1][1].startswith("{"):
@@ -436,8 +437,8 @@ def _lines_up_to(file: Path, step: float) -> tuple[list[Line], bytes]:
         if line and place > starts[-1]:
             at = line.get("step")
             repeated = repeated or (finite(at) and at > step)
-            # Lines stand in the order of time: a test without a step that follows such a line will
-            # be made again, too.
+            # Lines are in chronological order, so an evaluation without a step that follows a
+            # repeated step will be repeated, too.
             later = at > step if finite(at) else repeated and line["event"] == "evaluation"
             if later or line["event"] == "end":
                 continue

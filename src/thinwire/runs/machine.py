@@ -12,7 +12,7 @@ from thinwire.base.platforms import linux, native
 
 
 def machine() -> dict[str, Any]:
-    """Returns what a reader of a measurement must know of the machine, and nothing that names it.
+    """Returns this machine's hardware and software versions, without identifying information.
 
     Example:
         >>> sorted(machine())
@@ -30,7 +30,7 @@ def machine() -> dict[str, Any]:
 
 
 def ran_on(**more: str) -> str:
-    """Describes the machine in one line, with more facts at its end."""
+    """Describes the machine in one line, followed by the fields in `more`."""
     return ", ".join(f"{name} {value}" for name, value in {**machine(), **more}.items())
 
 

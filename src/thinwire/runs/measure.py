@@ -1,4 +1,4 @@
-"""Measured: a `round` line for each round of a worker, from the frames it really made."""
+"""`Measured` logs a `round` line for each of a worker's rounds, based on its actual frames."""
 
 from __future__ import annotations
 
@@ -32,26 +32,26 @@ PAYLOADS = (KEYS[Kind.UPDATE], KEYS[Kind.REPAIR_REQUEST])
 
 
 class Measured:
-    """Writes a line a round: bytes by message class, and norms if asked for.
+    """Logs one line per round, with the bytes sent by message class and optionally norms.
 
     A line has the `RoundReport`'s fields; `step`, the local steps so far; `header`, `index`,
     `scale` and `value`, the bytes of this worker's messages so far by class, which add up to its
     uplink; `staleness`, if a master or hub replies to each worker separately: how many updates of
-    others the worker had missed when it sent its own. With `norms`, `delta_norm` and
-    `residual_norm`. If there are several workers, `rank` is this one's number.
+    others the worker had missed when it sent its update. With `norms`, the line also has
+    `delta_norm` and `residual_norm`. If there are several workers, `rank` is this worker's number.
 
-    When a run is resumed with its log, steps and bytes by class continue from there.
+    When a run is resumed with its log, the step and byte counts continue from the logged values.
 
-    If several ranks hold a replica together, `shards` is their number. The bytes of a round are
-    then those of all of them, but classes and norms are of this rank's part: measure on rank 0.
+    If several ranks hold a replica together, `shards` is their number. A round's bytes then cover
+    all of these ranks, but classes and norms cover only this rank's part, so measure on rank 0.
 
-    Classes cost time only for messages with both an index and entropy-coded codes, whose index is
-    decoded once more. Norms cost a pass over the parameters before a round and one over the
-    residual after it, each about as long as copying d float32, and one vector of memory.
+    Counting by class costs time only for messages with both an index and entropy-coded values,
+    whose index is decoded again. Norms cost a pass over the parameters before a round and one over
+    the residual after it, each about as long as copying d float32, and one vector of memory.
 
     Args:
-        optimizer: the worker's; its `on_round` is called as before.
-        log: where the lines go; None to write nothing and only set `line`.
+        optimizer: the worker's optimizer. Its existing `on_round` callback is still called.
+        log: the log to write to; None to write nothing and only set `line`.
         norms: whether to measure ||delta|| and ||residual||.
         step: local steps done before, if the run is resumed; 0 for the log's own `from_step`.
 
@@ -145,10 +145,10 @@ def norm(vector: Tensor) -> float:
 def consensus_distance(models: Sequence[Tensor]) -> float:
     """Returns how far workers' models are apart: sqrt(mean ||x_i - x||^2) / ||x||, x their mean.
 
-    Costs two passes over all models, which must lie in one process: those of a `LockStep`.
+    This takes two passes over all models, which must be in one process, as in a `LockStep`.
 
     Args:
-        models: (d,) float32 each.
+        models: the flat parameters of each worker, (d,) float32.
 
     Example:
         >>> consensus_distance([torch.tensor([3.0, 4.0]), torch.tensor([3.0, 4.0])])

@@ -1,13 +1,13 @@
-"""Finds the logs that are one run: resumptions in order, one rank of several, and no copies.
+"""Merges logs into runs: joins resumptions in order, keeps one rank's log, and drops copies.
 
-A run leaves a piece of a log each time its program starts: after the last one in the same file, or
-in a file of its own. Pieces belong together if task, method, seed and model agree, and
+Each time a run's program starts, it writes a *piece* of a log, either after the previous piece in
+the same file or in a new file. Pieces belong together if task, method, seed and model agree, and
 
 - one begins after a step that another had reached: it continues that run;
-- several ranks wrote them at the same time: the first rank's is taken;
-- one begins with all that the other holds: the other is a copy, and the longer one is taken.
+- several ranks wrote them at the same time: the first rank's piece is used;
+- one begins with all lines of the other: the other is a copy, and the longer piece is used.
 
-Two runs that both began at the first step stay two runs, also of one seed.
+Two runs that both began at the first step remain separate, even if they have the same seed.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from thinwire.runs.run import Line, Run, finite, names_of
 RANKS = ("rank", "local_rank", "global_rank")
 """Settings that name the rank that wrote a log, and do not change the run."""
 APART = 60.0
-"""Seconds between the first lines of ranks that began together; loading a model takes some."""
+"""The allowed lag in seconds between ranks that start together; loading a model takes time."""
 NAMED = 3
-"""The most logs that a note names; it counts the others."""
+"""The maximum number of logs that a note lists by name. Further logs are only counted."""
 _RANK = re.compile(r"(?:^|[^a-z])(?:rank|worker|process|proc)[-_. ]?([0-9]{1,6})(?![0-9])", re.I)
 
 
 @dataclass(eq=False)
 class Piece:
-    """What a program has written of one run between a start and its end.
+    """The part of a run's log that one start of the program has written.
 
     Args:
-        run: with the lines of this piece alone.
-        time: when it began, in seconds; None if the log does not have it.
-        at: the local step after which it continues a run, if the log has one.
-        before: the run's piece before it in the same file.
+        run: a `Run` with only the lines of this piece.
+        time: the piece's start time in seconds; None if the log does not record it.
+        at: the local step after which the piece continues a run, if the log records it.
+        before: the run's previous piece in the same file.
     """
 
     run: Run
@@ -50,13 +50,13 @@ class Piece:
 
     @property
     def lasted(self) -> float:
-        """Seconds from its start to its last line."""
+        """Seconds from the piece's start to its last line."""
         lines = [*self.run.rounds[-1:], *self.run.evaluations[-1:]]
         return max((line["t"] for line in lines if finite(line.get("t"))), default=0.0)
 
     @property
     def rank(self) -> int | None:
-        """The rank that wrote it, if the log or its file's name has one."""
+        """The rank that wrote this piece, if the log or its file name shows it."""
         own = self.run.rounds[0].get("rank") if self.run.rounds else None
         settings = (self.run.settings.get(key) for key in RANKS)
         found = [*(n for n in (own, self.run.head.get("rank"), *settings) if finite(n))]
@@ -67,13 +67,13 @@ class Piece:
 
     @property
     def first(self) -> float:
-        """The place of its first line in the run, or 0."""
+        """The position (step, epoch or round) of the piece's first line, or 0."""
         lines = self.run.rounds or self.run.evaluations
         return next(iter(places(lines[:1], place_key(lines))), 0.0)
 
     @property
     def begin(self) -> float | None:
-        """The local step after which it continues a run, 0 for a new run; None if unknown."""
+        """The local step after which this piece resumes a run; 0 for a new run, None if unknown."""
         if self.at is not None:
             return self.at
         line = self.run.rounds[0] if self.run.rounds else {}
@@ -86,17 +86,17 @@ class Piece:
 
     @property
     def resumed(self) -> bool:
-        """Whether its own lines show that it continues a run."""
+        """Whether the piece's own lines show that it continues a run."""
         number = self.run.rounds[0].get("round") if self.run.rounds else None
         return bool(self.begin) or (finite(number) and number > 0)
 
 
 Chain = list[Piece]
-"""A run: its pieces in order."""
+"""The pieces of one run, in order."""
 Names = dict[Path, str]
 """The name of each log in notes."""
 Notes = dict[str, list[str]]
-"""What was put together, by kind: one sentence for all runs of a folder."""
+"""Notes on merged logs, by kind. Each kind becomes one sentence for all runs of a folder."""
 COPIES = "Copies of other logs, which are left out"
 SEVERAL = "Logs of several ranks of one run, of which the first rank's is read"
 RESUMED = "Runs that were resumed, and are each read as one run"
@@ -189,7 +189,7 @@ def _one_rank(chains: list[Chain], names: Names, notes: Notes) -> list[Chain]:
 
 
 def _together(a: Piece, b: Piece) -> bool:
-    """Whether two logs are of two ranks of one run."""
+    """Whether two logs were written by different ranks of the same run."""
     if a.rank is not None and a.rank == b.rank:
         return False
     sure = a.rank is not None and b.rank is not None
@@ -201,16 +201,16 @@ def _together(a: Piece, b: Piece) -> bool:
     apart, lasted = abs(a.time - b.time), early.lasted
     if sure:
         return apart <= lasted + APART
-    # Without a rank, only time tells: a second run of one seed is started after the first. Where
-    # rounds took time, each rank is a process, which needs more than a second to start.
+    # Without ranks, only timing can tell: a second run with the same seed starts after the first.
+    # If rounds took time, each rank is a process, which needs more than a second to start.
     processes = all(x.run.rounds and x.run.rounds[0].get("took") for x in (early, late))
     return apart + 1 < lasted or (apart <= 1 and processes)
 
 
 def _own_seeds(a: Piece, b: Piece) -> bool:
-    """Whether two ranks of one run have seeds of their own, each its rank more than the first's.
+    """Whether two logs come from ranks of one run whose seeds are a base seed plus the rank.
 
-    Only a round's line proves that they are of one run: a file's name may count seeds.
+    Only a rank in a `round` line proves this, since a number in a file name may count seeds.
     """
     ranks = [p.run.rounds[0].get("rank") if p.run.rounds else None for p in (a, b)]
     seeds = [p.run.seed for p in (a, b)]
@@ -231,15 +231,15 @@ def _resumed(chains: list[Chain], names: Names, notes: Notes) -> list[Chain]:
     for chain in sorted(chains, key=when):
         piece = chain[0]
         settings = settings_of(piece.run)
-        # The newest first, and of these the one with the same settings.
+        # Prefer the run with the most similar settings, and among those the newest.
         fitting = [run for run in reversed(runs) if _goes_on(piece, run, settings)]
         if not fitting:
             runs.append(list(chain))
             continue
         run = min(fitting, key=lambda run: _differing(piece.run, run[-1].run))
         runs.append([*run, *chain])
-        # Two resumptions of one snapshot are two runs where their settings differ; else the later
-        # one has taken the place of the other.
+        # Two resumptions of one snapshot are separate runs if their settings differ. Otherwise the
+        # later one replaces the earlier one.
         again = piece.begin is not None and piece.begin <= (run[-1].begin or 0.0)
         if again and settings_of(run[-1].run) != settings:
             runs[-1] = [*(p for p in run if (p.begin or 0.0) < (piece.begin or 0.0)), *chain]
@@ -249,7 +249,7 @@ def _resumed(chains: list[Chain], names: Names, notes: Notes) -> list[Chain]:
 
 
 def _goes_on(piece: Piece, run: Chain, settings: str) -> bool:
-    """Whether a log continues that run."""
+    """Whether a piece continues the given run."""
     last = run[-1]
     if piece.run.seed != last.run.seed:
         return False
@@ -266,8 +266,8 @@ def _goes_on(piece: Piece, run: Chain, settings: str) -> bool:
         return finite(first) and finite(number) and first < number
     if piece.begin == 0 or settings_of(last.run) != settings:
         return False
-    # The log does not show it. A second run with these settings would have its first line at the
-    # same place as this run; a resumption has it later.
+    # The log does not record a resumption. A second run with these settings would have its first
+    # line at the same position as this run; a resumption has it later.
     old, new = (p.run.rounds or p.run.evaluations for p in (run[0], piece))
     by = place_key(old, new)
     before = [place for p in run for place in places(p.run.rounds or p.run.evaluations, by)]
@@ -284,7 +284,7 @@ def _differing(a: Run, b: Run) -> int:
 
 
 def _one_run(chain: Chain, names: Names, notes: Notes) -> Run:
-    """Returns a chain as one run, and adds notes on its files and on counts that began again."""
+    """Merges a chain into one run, and adds notes on its files and on counters that restarted."""
     run = chain[0].run
     again: dict[str, None] = {}
     steps: list[str] = []
@@ -309,13 +309,13 @@ def _some(names: Sequence[str], between: str = ", ") -> str:
     return between.join([*names[:NAMED], *([f"{more:,} more"] if more > 0 else [])])
 
 
-# Joins the logs of a resumed run: no step twice, and counts that do not start at 0 again. Programs
-# count bytes and seconds themselves, and some begin at 0 when they are resumed. The numbers show
-# it: after the resumption, a count that goes on is near its last value, and one that starts again
-# is near 0. To such a count the earlier one is added.
+# The functions below join the logs of a resumed run, so that no step appears twice and no counter
+# restarts. Programs count bytes and seconds themselves, and some restart at 0 when resumed. After
+# a resumption, a counter that continues is near its last value, and one that restarted is near 0.
+# The earlier total is added to a counter that restarted.
 
 PLACES = ("step", "epoch", "round")
-"""Keys that give a line's place in a run, the most reliable first."""
+"""Keys that give a line's position in a run, the most reliable first."""
 BYTES = ("uplink", "sent", "busiest_link")
 """Keys of an evaluation that count bytes from the start of a run."""
 COUNTS = (*BYTES, "received", "ddp_link", "bits", "seconds", "link_seconds", "tokens", "epoch")
@@ -325,34 +325,34 @@ CLASSES = ("header", "index", "scale", "value")
 
 
 def place_key(*logs: Sequence[Line]) -> str:
-    """Returns the most reliable key that gives lines of all these logs a place, or "step"."""
+    """Returns the most reliable position key that all the given logs have, or "step"."""
     logs = tuple(lines for lines in logs if lines)
     every = (k for k in PLACES if all(any(finite(x.get(k)) for x in lines) for lines in logs))
     return next(every, PLACES[0])
 
 
 def places(lines: Sequence[Line], key: str) -> list[float]:
-    """Returns the places of the lines that have one."""
+    """Returns the position under `key` of each line that has one."""
     return [line[key] for line in lines if finite(line.get(key))]
 
 
 def spacing(lines: Sequence[Line], key: str) -> float:
-    """Returns how far the first two places are apart; 0 where there are fewer."""
+    """Returns the distance between the first two positions; 0 if there are fewer than two."""
     first = places(lines[:9], key)[:2]
     return first[1] - first[0] if len(first) > 1 else 0.0
 
 
 def go_on(run: Run, more: Run, at: float | None) -> tuple[Run, float | None, list[str]]:
-    """Returns a run together with its resumption.
+    """Appends a resumption to a run.
 
     Args:
-        run: the run until then.
-        more: what the resumed program wrote.
-        at: the local step after which it continues; None if its log does not have it.
+        run: the run up to the resumption.
+        more: the lines that the resumed program wrote.
+        at: the local step after which the run continues; None if the log does not record it.
 
     Returns:
-        The run; the step after which it continued, if known; and the keys of the counts that had
-        started at 0 again.
+        The joined run; the step after which it continued, if known; and the keys of the counters
+        that had restarted at 0.
     """
     rounds, tests = more.rounds, more.evaluations
     if at is None and rounds and finite(number := rounds[0].get("round")):
@@ -368,7 +368,7 @@ def go_on(run: Run, more: Run, at: float | None) -> tuple[Run, float | None, lis
             tests = _more(tests, {"step": at})
     old = _kept(run.rounds, rounds, at)
     dropped = run.rounds[len(old) :]
-    # Tests without a step stand in the order of time between the rounds.
+    # Evaluations without a step are placed between the rounds by their time.
     until = next((line["t"] for line in dropped if finite(line.get("t"))), inf)
     tested_before = _kept(run.evaluations, tests, at, until)
     times = [line["t"] for line in (*old[-1:], *tested_before[-1:]) if finite(line.get("t"))]
@@ -386,9 +386,9 @@ def go_on(run: Run, more: Run, at: float | None) -> tuple[Run, float | None, lis
 
 
 def _kept(old: list[Line], new: Sequence[Line], at: float | None, until: float = inf) -> list[Line]:
-    """Returns the lines before a resumption, without those of steps that were taken again.
+    """Returns the lines before a resumption, except for the lines of repeated steps.
 
-    Lines stand in the order in which they were written, so all from the first such line on go.
+    Lines are in chronological order, so everything from the first repeated step on is dropped.
     """
     key = place_key(old, new)
     first = min(places(new[:1], key), default=inf)
@@ -409,7 +409,7 @@ def _kept(old: list[Line], new: Sequence[Line], at: float | None, until: float =
 def _missing(
     old: list[Line], kept: list[Line], new: Sequence[Line], at: float | None, keys: Sequence[str]
 ) -> dict[str, float]:
-    """Returns what to add to those counts of a resumed program that started at 0 again, by key."""
+    """Returns the offset to add to each counter that restarted at 0 on resumption, by key."""
     by = place_key(old, new)
     here = places(new, by)
     if not here or not kept:
@@ -425,7 +425,7 @@ def _missing(
             return {by: shift, **more}
     if at is None:
         at = max(last[-1] if last else 0.0, here[0] - apart)
-        # Between two tests only the bytes themselves show where they were 0.
+        # Between two evaluations, only extrapolating the byte counts shows where they were 0.
         zeros = (_zero(_points(new, by, key)) for key in BYTES)
         at = next((zero for zero in zeros if zero is not None and zero > at), at)
     found: dict[str, float] = {}
@@ -437,7 +437,7 @@ def _missing(
         pace = (after[1][1] - value) / (after[1][0] - place) if len(after) > 1 else was / (at or 1)
         began = value - pace * (place - at)
         latest = (_points(kept, by, key) or [(0.0, 0.0)])[-1][1]
-        # A program's start takes seconds, too: so a clock that began again may be far above 0.
+        # Start-up takes seconds too, so a clock that restarted may be far above 0.
         if was > 0 and (began < was / 2 or (key == "seconds" and value < latest)):
             # Epochs may be counted from 0 or from 1; bytes and seconds are from 0.
             found[key] = was - began if key == "epoch" else was
@@ -451,7 +451,7 @@ def _missing(
 def _missing_classes(
     old: list[Line], kept: list[Line], new: Sequence[Line], at: float | None
 ) -> dict[str, float]:
-    """Does the same as `_missing` for bytes by class, of which all start again or none."""
+    """Like `_missing`, but for the byte counts by class, which restart together or not at all."""
 
     def summed(lines: Sequence[Line]) -> list[Line]:
         known = (line for line in lines if all(finite(line.get(c)) for c in CLASSES))
@@ -470,7 +470,7 @@ def _points(lines: Sequence[Line], by: str, key: str) -> list[tuple[float, float
 
 
 def _zero(points: Sequence[tuple[float, float]]) -> float | None:
-    """Returns where a count was 0, if it always grew as between its first two points."""
+    """Returns the position at which a counter was 0, extrapolated from its first two points."""
     if len(points) < 2:
         return None
     (x, y), (after, more), *_ = points
@@ -478,7 +478,7 @@ def _zero(points: Sequence[tuple[float, float]]) -> float | None:
 
 
 def _at(points: Sequence[tuple[float, float]], place: float) -> float:
-    """Returns a count at a place; between two lines, as if it had grown evenly."""
+    """Returns a counter's value at a position, by linear interpolation or extrapolation."""
     before = [(0.0, 0.0), *(point for point in points if point[0] <= place)]
     after = next((point for point in points if point[0] > place), None)
     x, y = before[-1]
