@@ -1,4 +1,4 @@
-"""Checks of arguments, with errors that name the right ones."""
+"""Argument checks whose errors list the valid names or values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def known_names(function: F) -> F:
-    """Makes a function's error about an unknown argument list those that it takes.
+    """Decorates a function so that its error for an unknown argument lists the valid names.
 
     Example:
         >>> @known_names
@@ -45,8 +45,8 @@ def check_names(called: str, given: Iterable[str], known: Sequence[str]) -> None
 
     Args:
         called: the name of the function or class.
-        given: names of the arguments.
-        known: names that it takes.
+        given: the names of the arguments that were passed.
+        known: the names of the arguments that it accepts.
     """
     for name in given:
         if name not in known:
@@ -58,7 +58,7 @@ def check_names(called: str, given: Iterable[str], known: Sequence[str]) -> None
 
 
 def close_to(name: str, known: Iterable[str]) -> str | None:
-    """Returns which of these names was probably meant, whatever its case.
+    """Returns the known name that is closest to `name`, ignoring case, or None if none is close.
 
     Example:
         >>> close_to("topk", ["Sign", "TopK"]), close_to("x", ["Sign"])
@@ -70,7 +70,7 @@ def close_to(name: str, known: Iterable[str]) -> str | None:
 
 
 def instead_of(value: object, kind: type) -> str:
-    """Returns what to write instead of a value that should be an instance of a class.
+    """Returns advice for an error message about a `value` that is not an instance of `kind`.
 
     Example:
         >>> import thinwire as tw
@@ -92,14 +92,14 @@ def instead_of(value: object, kind: type) -> str:
 
 
 def _kinds_of(kind: type) -> list[type]:
-    """Returns the classes that a user can make of a kind of setting."""
+    """Returns the concrete classes among `kind` and all its subclasses."""
     below: list[type] = type.__subclasses__(kind)
     found = [each for direct in below for each in _kinds_of(direct)]
     return found if isabstract(kind) else [kind, *found]
 
 
 def _parameters(function: Callable[..., Any]) -> tuple[list[str], int]:
-    """Returns the names that a function takes, and how many of them by position."""
+    """Returns a function's parameter names, and how many parameters can be passed by position."""
     known = signature(function).parameters.values()
     names = [p.name for p in known if p.name != "self" and p.kind is not Parameter.VAR_KEYWORD]
     places = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

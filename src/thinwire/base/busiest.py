@@ -1,13 +1,13 @@
-"""What "fewer bytes than DDP" means, in every log, report, plan and benchmark.
+"""Defines "fewer bytes than DDP" for every log, report, plan and benchmark.
 
     a machine's link  the bytes that its ranks sent to other machines, or those that they received
-                      from there, whichever are more
+                      from other machines, whichever is larger
     the busiest link  the largest of these among all machines; a master or hub counts as one
     DDP's link        4 d + steps x 2 (N - 1) / N x 4 d
     times fewer       DDP's link / the busiest link
 
 A link carries both directions at once, and a round ends when the busiest link is done. So this
-figure, unlike a sum or a mean over workers, says how much sooner the bytes are through.
+figure, unlike a sum or a mean over workers, says how much sooner the transfer finishes.
 
 The ranks of a site count as one machine. If a whole run is on one machine, as a demo or a test
 is, each rank counts as a machine.
@@ -22,8 +22,8 @@ raises the figure by at most one part in `steps`: 4 % in three rounds of 8 steps
 counts as one copy, the least that any way of broadcasting puts on a link.
 
 A live run (`Stats`) also counts the program's own collectives on its link, and not on DDP's, so
-that it claims no saving which they undo. Where DDP would send gradients sparse or in 16 bits, its
-link is that much smaller.
+that it claims no saving which those collectives cancel. Where DDP would send sparse or 16-bit
+gradients, DDP's figure is reduced accordingly.
 
 The papers count something else: each worker's own updates, once, against a float32 gradient at
 every step. That "uplink figure" (`Stats.fewer`) leaves out copies, replies and start-up. It is
@@ -37,15 +37,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class SharedLink:
-    """With which ranks a rank shares its link; by default with none.
+    """Describes the ranks that share a network link with this rank; by default there are none.
 
     Args:
-        near: the workers on its machine, its own included; () if there is no other.
+        near: the workers on this machine, including this rank's; () if there is no other worker.
         site: the number of ranks of each worker.
-        replica: how many times as many parameters a worker has as this rank's part of them.
-        workers: how many the run has; 0 if only its rounds tell.
-        ring: whether what this rank sends in a ring of all workers crosses the link, and whether
-            what it receives does.
+        replica: a worker's number of parameters divided by the number in this rank's shard.
+        workers: the number of workers in the run; 0 if it is only known from the rounds.
+        ring: whether this rank's sends, and whether its receives, cross the link in a ring of all
+            workers.
     """
 
     near: tuple[int, ...] = ()
@@ -56,7 +56,7 @@ class SharedLink:
 
     @property
     def ranks(self) -> int:
-        """How many ranks share the link."""
+        """The number of ranks that share the link."""
         return max(1, len(self.near)) * self.site
 
     def __str__(self) -> str:
@@ -79,9 +79,9 @@ def ddp_link(d: int, N: int, steps: float) -> int:
     """Returns the bytes on each of DDP's links, start-up included; 0 for one worker.
 
     Args:
-        d: parameters.
-        N: workers.
-        steps: steps that each worker takes.
+        d: the number of parameters.
+        N: the number of workers.
+        steps: the number of steps that each worker takes.
 
     Example:
         >>> ddp_link(1000, 4, steps=10)
@@ -101,7 +101,7 @@ def times_fewer(link: float, ddp: float) -> float | None:
 
 
 def format_times(times: float) -> str:
-    """Returns a factor to three figures, never as a power of ten.
+    """Formats a factor with three significant digits, never in scientific notation.
 
     Example:
         >>> format_times(8.479), format_times(34.14), format_times(1234.5)
@@ -111,7 +111,7 @@ def format_times(times: float) -> str:
 
 
 def fewer_or_more(times: float) -> str:
-    """Returns what `times_fewer` found, in words.
+    """Formats a result of `times_fewer` as a phrase that compares the traffic with DDP's.
 
     Example:
         >>> fewer_or_more(258.2), fewer_or_more(0.5), fewer_or_more(1.0)

@@ -1,4 +1,4 @@
-"""The options of `thinwire run`, as each process of its command finds them."""
+"""Access to the options of `thinwire run` from each process that it launches."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from thinwire.errors import ConfigError
 VARIABLE = "THINWIRE_RUN"
 """The environment variable that holds the options, as JSON."""
 LOADER_WORKER = "THINWIRE_LOADER_WORKER"
-"""The variable that marks a loader's worker which was not forked. It holds, as JSON, the seed that
-join mode has given the worker's parent."""
+"""The environment variable that marks a data loader worker which was not forked. It holds, as
+JSON, the seed that join mode has given the worker's parent."""
 SETTINGS = (
     "late", "fragments", "outer_on", "residual", "buffers", "clear_residual_at_drop", "seed",
 )  # fmt: skip
 """The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
 ON_ROUNDS: list[Callable[[Any], None]] = []
-"""What `thinwire run` calls with each `LocalSGD` of this process, however the script makes it."""
+"""Callbacks of `thinwire run`, called with each `LocalSGD` of this process, however it is made."""
 ON_CONNECT: list[Callable[[], None]] = []
-"""What it calls when a script calls `connect`, and so needs none of its patches."""
+"""Callbacks of `thinwire run`, called when a script calls `connect` and so needs no patches."""
 
 
 def command_options() -> dict[str, Any]:
-    """Returns the options; {} if this process does not run under `thinwire run`."""
+    """Returns the options of `thinwire run`; {} if this process does not run under it."""
     return dict(_parsed(os.environ.get(VARIABLE) or "{}"))
 
 
@@ -39,7 +39,7 @@ def _parsed(text: str) -> Any:
 
 @contextmanager
 def starting_loader_worker(seed: int | None = None) -> Iterator[None]:
-    """Marks the process that is started in a block as a loader's worker; see `LOADER_WORKER`."""
+    """Marks a process started inside the block as a data loader worker; see `LOADER_WORKER`."""
     os.environ[LOADER_WORKER] = json.dumps(seed)
     try:
         yield
@@ -48,13 +48,13 @@ def starting_loader_worker(seed: int | None = None) -> Iterator[None]:
 
 
 def bandwidth_limit() -> float | None:
-    """Returns the bits a second of `--max-bandwidth`; None if it was not given."""
+    """Returns `--max-bandwidth` in bits per second; None if it was not given."""
     limit: float | None = command_options().get("max_bandwidth")
     return limit
 
 
 def bandwidth_of_rank() -> float | None:
-    """Returns this rank's equal share of that limit, among the ranks of its machine."""
+    """Returns `--max-bandwidth` divided equally among this machine's ranks; None if not given."""
     limit = bandwidth_limit()
     return limit and limit / int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
@@ -62,10 +62,10 @@ def bandwidth_of_rank() -> float | None:
 def key_of_run(own: str | Path | None = None) -> str | Path | None:
     """Returns the key file that must encrypt the rounds of this process; None if there is none.
 
-    Every kind of group asks here when it connects, so `--key` holds however a script makes it.
+    Every kind of group calls this when it connects, so `--key` applies however the group is made.
 
     Args:
-        own: the key file that the script gives itself.
+        own: the key file that the script passes, if any.
 
     Raises:
         ConfigError: the script and `--key` give different keys.

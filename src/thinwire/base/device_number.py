@@ -1,4 +1,4 @@
-"""Reads scalars of a GPU without making the host wait for what it has queued since."""
+"""Reads GPU scalars without making the host wait for work that was queued after them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from thinwire.base.streams import has_streams, mark
 
 
 class DeviceNumber:
-    """A scalar on a GPU, whose copy to the host has begun; `tensor` is its float32."""
+    """A GPU scalar whose copy to the host has started; `tensor` is the float32 value on the GPU."""
 
     def __init__(self, value: Tensor) -> None:
         self.tensor = value.detach().reshape(()).float()
@@ -27,14 +27,14 @@ class DeviceNumber:
 
 
 def begin_read(value: float | Tensor) -> SupportsFloat:
-    """Returns what `float` turns into a scalar's present value."""
+    """Starts reading a scalar; `float()` of the result gives the value at the time of this call."""
     if not isinstance(value, Tensor) or value.is_cpu:
         return float(value)
     return DeviceNumber(value) if has_streams(value.device) else value.clone()
 
 
 def read_together(values: Sequence[float | Tensor]) -> list[float]:
-    """Returns some scalars, after at most one wait for their GPU.
+    """Converts scalars to floats with at most one GPU synchronization.
 
     Example:
         >>> read_together([2, torch.tensor(0.5)])
@@ -46,7 +46,10 @@ def read_together(values: Sequence[float | Tensor]) -> list[float]:
 
 
 def scale_of(scaler: Any, device: torch.device) -> float | Tensor:
-    """Returns that of a `GradScaler`, or 1. On a GPU it stays there: `get_scale` would wait."""
+    """Returns the scale of a `GradScaler`, or 1 if the scaler is None or disabled.
+
+    On a GPU the scale stays on the device, because `get_scale` would synchronize.
+    """
     if scaler is None or not scaler.is_enabled():
         return 1.0
     if not has_streams(device):
@@ -56,7 +59,7 @@ def scale_of(scaler: Any, device: torch.device) -> float | Tensor:
 
 
 def quotient(dividend: float | Tensor, divisor: float | Tensor) -> float | DeviceNumber:
-    """Returns one scalar over another, without a wait for a GPU."""
+    """Divides one scalar by another without synchronizing with a GPU."""
     if isinstance(dividend, Tensor) and has_streams(dividend.device):
         return DeviceNumber(dividend.float() / divisor)
     if isinstance(divisor, Tensor) and has_streams(divisor.device):

@@ -1,4 +1,4 @@
-"""Files: written whole or not at all, and read in whatever encoding editors save them."""
+"""Writes files atomically, and reads text files in whatever encoding an editor saved them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from thinwire.base.platforms import native
 from thinwire.errors import ConfigError
 
 CHECK = 4
-"""Bytes of the CRC-32 at the end of each whole file."""
+"""The size in bytes of the CRC-32 at the end of each complete file."""
 PIECE = 1 << 23
 """The most bytes of a large file that are read or written at a time."""
 DEEPEST = 100
@@ -39,7 +39,7 @@ class Sealed:
     """Writes magic bytes, then the data it is given, and finally the data's CRC-32.
 
     Args:
-        file: open for writing.
+        file: a file that is open for writing.
         magic: the first bytes of the file.
     """
 
@@ -49,8 +49,8 @@ class Sealed:
         file.write(magic)
 
     def write(self, data: bytes | memoryview) -> int:
-        """Writes these bytes and returns their number."""
-        # A file of fsspec copies all that one call gives it into its buffer.
+        """Writes `data` and returns the number of bytes written."""
+        # An fsspec file copies all the data of one call into its buffer.
         view = memoryview(data)
         for low in range(0, len(view), PIECE):
             self._file.write(view[low : low + PIECE])
@@ -58,11 +58,11 @@ class Sealed:
         return len(data)
 
     def flush(self) -> None:
-        """Passes what was written to the operating system."""
+        """Flushes the written data to the operating system."""
         self._file.flush()
 
     def settle(self) -> None:
-        """Returns once the disk has what was written."""
+        """Flushes the written data and blocks until it is on the disk."""
         self._file.flush()
         os.fsync(self._file.fileno())
 
@@ -73,9 +73,9 @@ class Sealed:
 
 @contextmanager
 def written(path: Path, magic: bytes) -> Iterator[Sealed]:
-    """Yields an object to write into; after the block the file is on the disk, whole.
+    """Yields a `Sealed` writer; after the block, the complete file is on the disk.
 
-    If the block or the disk fails, a file of that name stays as it was.
+    If the block or the disk fails, an existing file of that name is left unchanged.
 
     Args:
         path: the file's path.
@@ -102,7 +102,7 @@ def private(path: str, flags: int) -> int:
 
 
 def put(path: Path, content: bytes) -> None:
-    """Writes a new file that only its owner can read, and returns once the disk has it."""
+    """Writes a new file that only its owner can read, and syncs it to the disk."""
     with open(path, "wb", opener=private) as file:
         file.write(content)
         file.flush()
@@ -119,16 +119,16 @@ def whole(data: bytes, magic: bytes) -> memoryview | None:
 
 
 ReadAt = Callable[[int, int], bytes]
-"""Returns the bytes low:high of a file; fewer if it ends before."""
+"""A function that returns the bytes low:high of a file; fewer if the file ends earlier."""
 
 
 class Content(io.RawIOBase):
     """A range of a file's bytes as a file of its own, read in pieces.
 
     Args:
-        read_at: reads the file.
-        low: the range's first byte.
-        high: its end.
+        read_at: a function that reads from the file.
+        low: the offset of the range's first byte.
+        high: the offset of the range's end, exclusive.
     """
 
     def __init__(self, read_at: ReadAt, low: int, high: int) -> None:
@@ -138,7 +138,7 @@ class Content(io.RawIOBase):
         return self._high - self._low
 
     def between(self, low: int, high: int) -> bytes:
-        """Returns the bytes low:high of this range; fewer if it ends before."""
+        """Returns the bytes low:high of this range; fewer if the range ends earlier."""
         low, high = (self._low + min(n, len(self)) for n in (low, high))
         return self._read_at(low, high) if low < high else b""
 
@@ -164,13 +164,15 @@ class Content(io.RawIOBase):
 
 
 def content_of(read_at: ReadAt, size: int, magic: bytes, check: bool = True) -> Content | None:
-    """Does what `whole` does, for a file that is too large to hold in memory.
+    """Returns a reader for the data that `written` wrote, or None if the file is damaged.
+
+    This is the equivalent of `whole` for a file that is too large to hold in memory.
 
     Args:
-        read_at: reads the file.
-        size: its bytes.
-        magic: its first bytes.
-        check: False does not read all of it to compare the checksum.
+        read_at: a function that reads from the file.
+        size: the file's size in bytes.
+        magic: the expected first bytes of the file.
+        check: whether to read the whole file to verify its checksum.
     """
     if size < len(magic) + CHECK or read_at(0, len(magic)) != magic:
         return None
@@ -201,7 +203,7 @@ class NoLocks(OSError):
 
 
 def lock(handle: int, shared: bool = False, wait: bool = False) -> bool:
-    """Locks an open file until it is closed or its process ends; returns False if another has it.
+    """Locks an open file until it is closed or its process ends; returns False if already locked.
 
     Args:
         handle: the open file's handle.
@@ -230,7 +232,7 @@ def open_lock_of_machine(folder: Path) -> int:
 
 
 def check_writable(file: Path | None) -> None:
-    """Raises an error before the work, and not after it, if a file cannot be written.
+    """Checks that a file can be written, so that an error comes before the work and not after it.
 
     Raises:
         ConfigError: its folder is missing or not writable, or the path is a folder itself.
@@ -246,7 +248,7 @@ def check_writable(file: Path | None) -> None:
 
 
 def write_atomically(file: Path, content: bytes) -> None:
-    """Writes a file that others may read, whole or not at all.
+    """Atomically writes a file that other users may read.
 
     Raises:
         ConfigError: the folder is missing, full or not writable.
@@ -274,10 +276,10 @@ def write_atomically(file: Path, content: bytes) -> None:
 
 
 def read_at_most(file: Path, most: int) -> bytes:
-    """Returns a file's bytes, unless there are more than it may have.
+    """Returns the content of a file that has at most `most` bytes.
 
     Raises:
-        ConfigError: the file cannot be read, or is larger.
+        ConfigError: the file cannot be read, or has more than `most` bytes.
     """
     try:
         with open(file, "rb") as opened:
@@ -295,12 +297,13 @@ def read_text(file: Path, most: int, what: str = "text") -> str:
     """Returns the text of a small file, in UTF-8 or the encoding of its byte-order mark.
 
     Args:
-        file: as an editor saved it.
-        most: the most bytes it may have.
-        what: what it should hold, for the error message.
+        file: the file, as an editor saved it.
+        most: the maximum size in bytes.
+        what: a description of the expected content, for the error message.
 
     Raises:
-        ConfigError: it cannot be read, has more bytes, or is in another encoding without a mark.
+        ConfigError: the file cannot be read, is too large, or is in another encoding without a
+            byte-order mark.
     """
     data = read_at_most(file, most)
     try:
@@ -314,7 +317,7 @@ def read_text(file: Path, most: int, what: str = "text") -> str:
 
 
 def encoding_of(data: bytes) -> str:
-    r"""Returns the encoding that a text's first bytes show: their byte-order mark's, or UTF-8.
+    r"""Detects a text's encoding from its byte-order mark or first bytes; the default is UTF-8.
 
     Example:
         >>> encoding_of(b"a"), encoding_of("a".encode("utf-16")), encoding_of(b"a\0b\0")
@@ -361,5 +364,5 @@ def _umask() -> int:
 
 
 def is_full(error: BaseException) -> bool:
-    """Returns whether an error, or the one that its text quotes, is of a full disk or quota."""
+    """Returns whether an error, or one that its message quotes, reports a full disk or quota."""
     return any(os.strerror(number) in str(error) for number in (errno.ENOSPC, errno.EDQUOT))

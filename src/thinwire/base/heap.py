@@ -1,4 +1,4 @@
-"""Finds objects of other libraries that nothing refers to, by looking through all objects."""
+"""Finds other libraries' objects to which thinwire has no reference, by scanning the heap."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from thinwire.base.private_apis.torch import is_known
 
 T = TypeVar("T")
 KEEPS_GRADIENTS = "keeps_gradients"
-"""An attribute of a DDP wrapper whose forward pass prepares no all-reduce."""
+"""The name of an attribute that marks a DDP wrapper whose forward pass prepares no all-reduce."""
 Wrapper = nn.parallel.DistributedDataParallel
 
 
@@ -28,7 +28,7 @@ def wrappers_of(params: Sequence[Tensor], across: Sequence[int]) -> list[Wrapper
 
     Args:
         params: the model's parameters.
-        across: the ranks that exchange rounds, as numbered among all processes.
+        across: the global ranks that exchange rounds.
     """
     found = objects_of(Wrapper, next(iter(params), None)) if len(across) > 1 else []
     return [held for held in found if wraps(held, held, params, across)]
@@ -37,7 +37,7 @@ def wrappers_of(params: Sequence[Tensor], across: Sequence[int]) -> list[Wrapper
 def wraps(
     wrapper: Wrapper, module: nn.Module, params: Sequence[Tensor], across: Sequence[int]
 ) -> bool:
-    """Returns whether a wrapper of that module would share one of the parameters among workers."""
+    """Returns whether `wrapper`, around `module`, would sync any of `params` among workers."""
     group, ours = getattr(wrapper, "process_group", None), {id(p) for p in params}
     if group is None or not is_known(group):
         return False
@@ -46,7 +46,7 @@ def wraps(
 
 
 def gradient_senders(params: Sequence[Tensor], across: Sequence[int]) -> list[Wrapper]:
-    """Returns those of `wrappers_of` that send gradients."""
+    """Returns the DDP modules found by `wrappers_of` that all-reduce gradients."""
     found = wrappers_of(params, across)
     return [w for w in found if w.require_backward_grad_sync and not hasattr(w, KEEPS_GRADIENTS)]
 
@@ -55,10 +55,10 @@ def objects_of(kind: type[T], made_after: object) -> list[T]:
     """Returns all objects of a class that exist in the program, also after `gc.freeze()`.
 
     Args:
-        kind: their class.
-        made_after: an object that is as old as those that matter, or older. If it is not frozen,
-            neither are they, and frozen objects are not searched. To search them freezes all
-            objects that exist now, so that cycles among these are never freed.
+        kind: the class to search for.
+        made_after: an object that is at least as old as the objects of interest. If it is not
+            frozen, neither are they, and frozen objects are not searched. Searching frozen objects
+            freezes all objects that exist now, so that cycles among them are never freed.
     """
     everything = gc.get_objects()
     # Not gc.get_freeze_count(), which visits every frozen object. Any freeze includes sys.modules.

@@ -1,6 +1,6 @@
 """Tensors on the host: float32 or int64 on the CPU, whatever defaults a program has set.
 
-Large pieces of memory are used again. The system provides new memory one page at a time, which
+Large buffers are pooled and reused. The system provides new memory one page at a time, which
 costs more than the arithmetic on it.
 """
 
@@ -31,7 +31,7 @@ Bytes = bytes | memoryview
 """The type in which a frame is made or received; nobody changes it afterwards."""
 
 _LARGE = 1 << 18
-"""Entries from which on the system provides memory anew each time, one page at a time."""
+"""The number of elements from which each allocation gets new memory, one page at a time."""
 _NUMPY: dict[torch.dtype, type[np.generic]] = {
     torch.float32: np.float32, torch.int64: np.int64, torch.int32: np.int32, torch.uint8: np.uint8,
 }  # fmt: skip
@@ -44,14 +44,14 @@ def zeros(n: int, device: torch.device = CPU) -> Tensor:
 
 def untouched_zeros(n: int, device: torch.device = CPU) -> Tensor:
     """Returns (n,) float32 zeros that on the host take memory only when they are written to."""
-    # A new worker's residual: until the first round, a received model can use its room.
+    # For a new worker's residual: until the first round, a received model can use that memory.
     if n >= _LARGE and device.type == "cpu":
         return torch.from_numpy(np.asarray(_Loan(4 * n, zeroed=True)).view(np.float32))
     return zeros(n, device)
 
 
 def empty(n: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> Tensor:
-    """Returns (n,) of undefined content; dtype is float32, int64, int32 or uint8."""
+    """Returns an uninitialised (n,) tensor; dtype is float32, int64, int32 or uint8."""
     if n >= _LARGE and device.type == "cpu":
         return torch.from_numpy(large(n * dtype.itemsize).view(_NUMPY[dtype]))
     return torch.empty(n, dtype=dtype, device=device)
@@ -63,12 +63,12 @@ def like(v: Tensor) -> Tensor:
 
 
 def shaped_like(tensor: Tensor) -> Tensor:
-    """Returns an uninitialised, contiguous float32 tensor of that shape, on that device."""
+    """Returns an uninitialised, contiguous float32 tensor with the shape and device of `tensor`."""
     return empty(tensor.numel(), device=tensor.device).view(tensor.shape)
 
 
 def empty_bfloat16(n: int, device: torch.device) -> Tensor:
-    """Returns (n,) bfloat16 of undefined content, whose memory is not kept for reuse."""
+    """Returns an uninitialised (n,) bfloat16 tensor whose memory is not kept for reuse."""
     if n >= _LARGE and device.type == "cpu":
         # NumPy's huge pages make the first write much faster.
         return torch.from_numpy(np.empty(n, np.int16)).view(torch.bfloat16)
@@ -87,7 +87,7 @@ def floats(values: Sequence[float]) -> Tensor:
 
 
 def float_(value: float) -> Tensor:
-    """Returns one float32 without an axis."""
+    """Returns the value as a 0-dimensional float32 tensor."""
     return torch.tensor(value, dtype=torch.float32, device=CPU)
 
 
@@ -97,23 +97,23 @@ def ints(values: Sequence[int]) -> Tensor:
 
 
 PINNED, MOST_PINNED = 1 << 16, 1 << 27
-"""For copies between these sizes, in bytes, a device needs pinned memory to work while the host
-continues. Smaller ones the driver takes at once; for larger ones torch, which keeps all pinned
-memory, would lock as much of it for good."""
+"""The range of copy sizes, in bytes, for which pinned memory lets the host continue during the
+copy. The driver accepts smaller copies immediately. For larger ones torch, which never frees pinned
+memory, would lock that much memory permanently."""
 ALL_PINNED = 1 << 29
-"""Bytes of pinned memory that thinwire makes torch hold, of all sizes together."""
+"""The maximum total bytes of pinned memory that thinwire makes torch hold."""
 
 _pinned: dict[int, list[ref[torch.UntypedStorage]]] = {}
-"""For each size of block, the last user of each block that torch holds; a dead one's is free."""
+"""By block size, weak references to each pinned block's last user; a dead one means it is free."""
 _pinning = threading.Lock()
 
 
 def pinned(size: int) -> Tensor:
-    """Returns (size,) uint8, uninitialised, from which a device copies while the host continues.
+    """Returns an uninitialised (size,) uint8 tensor in pinned memory, for asynchronous copies.
 
-    Torch rounds it up to a power of two, keeps it and reuses it, but not before such copies are
-    done. If the system has no pinned memory left, or no device, or beyond `MOST_PINNED` or
-    `ALL_PINNED`, this is ordinary memory, and the host waits for the copy.
+    Torch rounds the size up to a power of two, keeps the block, and reuses it once those copies are
+    done. If there is no pinned memory left or no device, or if `MOST_PINNED` or `ALL_PINNED` would
+    be exceeded, the tensor is in ordinary memory, and the host waits for the copy.
     """
     with _pinning, suppress(RuntimeError):
         if size <= MOST_PINNED and (block := _block_for(size)):
@@ -132,7 +132,7 @@ def _block_for(size: int) -> int:
     fitting = 1 << max(0, size - 1).bit_length()
     if fitting + sum(block * len(users) for block, users in _pinned.items()) <= ALL_PINNED:
         return fitting
-    # A larger one will do: the first rounds, which send most, must not use up the room for good.
+    # A larger block will do: the first rounds send most, and must not use up the budget for good.
     free = (block for block, users in _pinned.items() if any(last() is None for last in users))
     return min((block for block in free if block >= fitting), default=0)
 
@@ -143,9 +143,9 @@ def _in_pinned(tensor: Tensor) -> Tensor:
 
 
 def to_cpu(tensor: Tensor) -> Tensor:
-    """Returns a tensor of any device on the host, after a wait for that device.
+    """Moves a tensor from any device to the host, synchronizing with that device.
 
-    Of long vectors only what is sent is copied: indices, codes, kept values.
+    Only the transmitted parts of long vectors are copied: indices, codes and kept values.
     """
     if tensor.device.type == "cuda" and PINNED <= tensor.nbytes <= MOST_PINNED:
         return _in_pinned(tensor)
@@ -153,7 +153,7 @@ def to_cpu(tensor: Tensor) -> Tensor:
 
 
 def begin_to_cpu(data: Tensor) -> tuple[Tensor, Callable[[], bool]]:
-    """Begins to copy (n,) uint8 to the host; returns the copy, and what says if it is complete."""
+    """Starts copying (n,) uint8 to the host; returns the copy and a function that tells if done."""
     if not has_streams(data.device):
         return data.to(CPU), lambda: True
     copy = pinned(len(data)).copy_(data, non_blocking=True)
@@ -161,10 +161,10 @@ def begin_to_cpu(data: Tensor) -> tuple[Tensor, Callable[[], bool]]:
 
 
 def together_to_cpu(*tensors: Tensor) -> list[Tensor]:
-    """Returns tensors of one device on the host, after one wait for all of them."""
+    """Moves tensors of one device to the host with a single synchronization."""
     if len({tensor.device for tensor in tensors}) != 1 or tensors[0].device == CPU:
         return [to_cpu(tensor) for tensor in tensors]
-    # Those with the largest entries first, so that each starts at an address its type allows.
+    # The tensors with the largest element size come first, so that each one starts aligned.
     order = sorted(range(len(tensors)), key=lambda n: -tensors[n].element_size())
     raw = [tensors[n].contiguous().view(-1).view(torch.uint8) for n in order]
     near = torch.split(to_cpu(torch.cat(raw)), [len(part) for part in raw])
@@ -173,7 +173,7 @@ def together_to_cpu(*tensors: Tensor) -> list[Tensor]:
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Returns a tensor of the host on that device, without waiting for the device's other work."""
+    """Moves a host tensor to `device` without waiting for the device's other work."""
     there = device.type == "cuda" and tensor.device == CPU
     if there and PINNED <= tensor.nbytes <= MOST_PINNED and not tensor.is_pinned():
         tensor = _in_pinned(tensor)
@@ -182,7 +182,7 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def streams() -> Callable[[], AbstractContextManager[Any]]:
-    """Returns a context in which another thread's work on devices is ordered as this thread's is.
+    """Returns a context manager factory that makes another thread use this thread's CUDA streams.
 
     A new thread starts with each device's default stream, for which side streams do not wait.
     """
@@ -202,15 +202,15 @@ def streams() -> Callable[[], AbstractContextManager[Any]]:
 
 
 def constant(tensor: Tensor, device: torch.device) -> Tensor:
-    """Returns a constant tensor on that device; it is copied there once, without a wait."""
-    # Each stream has its own copy, since it would not wait for that of another stream.
+    """Returns a cached copy of a constant tensor on `device`, made once without synchronizing."""
+    # Each stream has its own copy, since it would not wait for a copy made on another stream.
     used = device.type == "cuda" and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     stream = torch.cuda.current_stream(device).cuda_stream if used else 0
     return made_of(tensor, (device, stream), lambda: to_device(tensor, device))
 
 
 def made_of(tensor: Tensor, what: object, make: Callable[[], T]) -> T:
-    """Returns what `make` makes of a constant tensor: made once, and freed with the tensor.
+    """Returns `make()`, cached on a constant tensor under the key `what` and freed with the tensor.
 
     Example:
         >>> starts = ints([0, 3])
@@ -226,26 +226,26 @@ def made_of(tensor: Tensor, what: object, make: Callable[[], T]) -> T:
 Memory = np.ndarray[Any, np.dtype[np.uint8]]
 
 KEPT = 1 << 27
-"""Bytes of free pieces that are kept in all, or `SHELF` times the largest of them."""
+"""The bytes of free buffers that the pool keeps, or `SHELF` times the largest one if more."""
 SHELF = 4
-"""A round that makes vectors of a large model's size needs about so many of them again."""
+"""The approximate number of model-sized buffers that a round of a large model needs again."""
 SPARE = 1 << 23
-"""Bytes of free pieces that may stay while memory of another size is taken from the system."""
+"""The bytes of free buffers that may stay pooled while a buffer of another size is allocated."""
 TRIM = 1 << 25
-"""Bytes of pieces, given up at once, that the C library must not keep either."""
+"""If more bytes than this leave the pool at once, the C library must release them too."""
 RETURNS = 1024
-"""A free piece returns to the system if nobody has used it while so many others were freed."""
+"""A free buffer returns to the system if it stays unused while this many others are freed."""
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-"""glibc's numbers, in mallopt, for the free memory above which it returns some to the system, and
-for the size from which a piece is mapped separately."""
+"""glibc's `mallopt` parameters for the amount of free memory above which it returns some to the
+system, and for the size from which an allocation is mapped separately."""
 _returns = count()
 _shelf: dict[int, deque[tuple[int, Memory]]] = {}
-"""Free pieces by size, the last freed at the end, each with its number among all freed pieces."""
+"""The pool: free buffers by size, most recently freed last, each with its sequence number."""
 
 
 def large(size: int) -> Memory:
-    """Returns (size,) uint8, uninitialised; kept for reuse when nothing refers to it any more.
+    """Returns an uninitialised (size,) uint8 array that returns to the pool when unreferenced.
 
     Example:
         >>> large(1 << 22).ctypes.data % LINE
@@ -263,7 +263,7 @@ class _Loan:
     def __del__(self, shelf: dict[int, deque[tuple[int, Memory]]] = _shelf) -> None:
         if _returns is None:
             return  # When the interpreter ends, modules are emptied before their objects are freed.
-        # Each step is atomic in the interpreter: other threads may free and take pieces meanwhile.
+        # Each step is atomic in the interpreter: other threads may free and take buffers meanwhile.
         now, size = next(_returns), self._memory.size
         shelf.setdefault(size, deque()).append((now, self._memory))
         with suppress(IndexError):
@@ -275,30 +275,30 @@ class _Loan:
 
 
 def free_bytes() -> int:
-    """Returns the bytes of all free pieces that are kept for reuse."""
+    """Returns the total bytes of the free buffers that are kept for reuse."""
     return sum(size * len(pieces) for size, pieces in tuple(_shelf.items()))
 
 
 def _shrink_to(most: int) -> None:
-    """Returns free pieces to the system, the oldest first, until so many bytes are left."""
+    """Returns free buffers to the system, oldest first, until at most `most` bytes are left."""
     with suppress(IndexError, ValueError):  # Another thread has taken them.
         while free_bytes() > most:
             min((p for p in tuple(_shelf.values()) if p), key=lambda p: p[0][0]).popleft()
 
 
 def _rounded(size: int) -> int:
-    """Returns the smallest piece size that holds so many bytes: there are 8 in each octave."""
+    """Rounds `size` up to a buffer size of the pool; there are 8 sizes per power of two."""
     step = 1 << max(0, size.bit_length() - 4)
     return -(-size // step) * step
 
 
 def _taken(size: int) -> Memory:
-    """Returns memory for so many bytes: a free piece, or a new one."""
+    """Returns a buffer of at least `size` bytes, from the pool or newly allocated."""
     rounded = _rounded(size)
     for there in (rounded, _rounded(rounded + 1)):
         with suppress(KeyError, IndexError):
             return _shelf[there].pop()[1]
-    # Sizes change while the density falls. Pieces of the old ones must not add to the peak.
+    # Sizes change while the density falls. Buffers of the old sizes must not add to the peak.
     before = free_bytes()
     _shrink_to(max(SPARE, before - rounded))
     if before - free_bytes() > TRIM:
@@ -308,21 +308,21 @@ def _taken(size: int) -> Memory:
 
 
 def make_room() -> None:
-    """Returns all free pieces to the system, before memory of a model's size is taken elsewhere."""
+    """Returns all free buffers to the system, before a model-sized allocation is made elsewhere."""
     _shrink_to(0)
     trim()
 
 
 def trim() -> None:
-    """Makes glibc return freed memory to the system: it keeps pieces of up to 32 MiB otherwise."""
+    """Makes glibc return freed memory to the system; otherwise it keeps blocks of up to 32 MiB."""
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def keep_freed() -> bool:
-    """Makes the C library keep freed memory, for this process; returns whether it does.
+    """Makes the C library keep this process's freed memory; returns whether that succeeded.
 
-    A server frees and allocates pieces of some 100 kB many times a second. If memory returns to the
+    A server frees and allocates blocks of some 100 kB many times a second. If memory returns to the
     system in between, it comes back one page fault at a time, which costs more than the work done
     in it. Only glibc has this setting.
     """
@@ -336,8 +336,8 @@ def keep_freed() -> bool:
 def set_aside() -> None:
     """Makes the garbage collector skip all objects that exist now, until `gc.unfreeze()`.
 
-    It makes a full pass only when new objects amount to a quarter of the old ones. With all that a
-    server has imported, thousands of ended calls wait for that pass, with the memory they hold.
+    The collector makes a full pass only when new objects amount to a quarter of the old ones. A
+    server has imported so much that thousands of finished calls, and their memory, await that pass.
     """
     gc.collect()
     gc.freeze()

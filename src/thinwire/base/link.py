@@ -22,7 +22,7 @@ SEGMENT = 1448
 PACKET = 66
 """Bytes of headers of each packet, as `tc` counts: 14 (Ethernet) + 20 (IP) + 32 (TCP)."""
 FAR = 0.01
-"""Seconds of a round trip from which on a line is long: trips then matter more than queues."""
+"""The round-trip seconds from which a link is high-latency: trips then matter more than queues."""
 MESSAGE = 48
 """Bytes that Gloo puts before each message: six numbers of its TCP pairs, 8 bytes each."""
 _FULL = 1 << 32
@@ -43,11 +43,11 @@ class Link(Value):
         jitter: seconds; each frame is late by up to this time, drawn uniformly.
         loss: the share of packets that are lost. TCP sends them again, which delays the frame by a
             round trip.
-        drop: the share of frames that never come. Gossip, Choco, DeepSqueeze and DPSGD continue
+        drop: the share of frames that never arrive. Gossip, Choco, DeepSqueeze and DPSGD continue
             without a message (Choco and DeepSqueeze with gamma= given, since they measure it from
             all messages); any other exchange stops with an error. An AllReduce has no frames of its
             own, so it loses none and none is late.
-        patience: seconds that a receiver waits for a frame that never comes.
+        patience: seconds that a receiver waits for a frame that never arrives.
 
     Example:
         >>> Link.parse("100mbit,20ms")
@@ -108,7 +108,7 @@ class Link(Value):
         return Link(**given)  # type: ignore[arg-type]
 
     def wire_bytes(self, n: int) -> int:
-        """Returns the bytes that n bytes of a frame are on the wire, with headers of all layers."""
+        """Returns the size on the wire of a frame of n bytes, with the headers of all layers."""
         return n + MESSAGE + PACKET * _packets(n)
 
     def seconds(self, n: int, downwards: bool = False) -> float:
@@ -117,11 +117,11 @@ class Link(Value):
         return 0.0 if bandwidth is None else 8 * self.wire_bytes(n) / bandwidth
 
     def luck(self, n: int, key: Key) -> Luck:
-        """Returns what happens to one frame of n bytes.
+        """Samples the random loss, delay and retransmissions of one frame of n bytes.
 
         Args:
-            n: bytes.
-            key: this frame's own key; its round counts the frames of its rank.
+            n: the frame's size in bytes.
+            key: the RNG key of this frame; its round field counts the frames of the rank.
         """
         if not (self.jitter or self.loss or self.drop):
             return FINE
@@ -143,7 +143,7 @@ class Link(Value):
         return 2 * (N - 1) * (self.seconds(piece) + self.latency)
 
     def say(self) -> str:
-        """Returns the link in words.
+        """Returns a human-readable description of the link.
 
         Example:
             >>> Link(1e8, 0.02, loss=0.01).say()
@@ -161,12 +161,12 @@ class Link(Value):
 
 @dataclass(frozen=True)
 class Luck:
-    """What happens to one frame.
+    """The sampled loss, delay and retransmissions of one frame.
 
     Args:
-        lost: whether it never comes.
-        late: seconds by which it is later than the link's latency.
-        again: the share of it that is sent a second time.
+        lost: whether the frame never arrives.
+        late: the frame's delay in seconds, in addition to the link's latency.
+        again: the fraction of the frame that is retransmitted.
     """
 
     lost: bool = False
@@ -190,18 +190,18 @@ class Port:
         self.free = 0.0
 
     def serve(self, at: float, seconds: float) -> float:
-        """Returns when a frame has passed that arrives at `at` and takes `seconds` of the link."""
+        """Queues a frame that arrives at `at` and takes `seconds`; returns its finish time."""
         self.free = (self.free if self.free > at else at) + seconds
         return self.free
 
     def share(self, at: float, seconds: Sequence[float]) -> tuple[float, list[float]]:
-        """Returns when frames that arrive together begin to pass, and when each of them has passed.
+        """Returns the start time of frames that arrive together, and the finish time of each.
 
         All get the same share of the link, as TCP streams do, until the shortest has passed.
 
         Args:
-            at: when they arrive.
-            seconds: for each, how long it would occupy the link alone.
+            at: the arrival time of the frames.
+            seconds: for each frame, how long it would occupy the link alone.
 
         Example:
             >>> Port().share(1.0, [3.0, 1.0])
@@ -242,7 +242,7 @@ def _uniform(key: Key) -> float:
 
 
 def _binomial(n: int, p: float, u: float) -> int:
-    # The normal distribution where there are many; else the sum of probabilities up to u.
+    # Uses the normal approximation for a large mean; otherwise sums probabilities up to u.
     mean = n * p
     if mean > 30:
         from statistics import NormalDist

@@ -1,4 +1,4 @@
-"""Turns what a user gives as a folder or URL into one place, and shows it without secrets."""
+"""Normalizes a folder or URL that a user gives, and displays it without secrets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _QUERY = re.compile(r"\?(\w+=.*)")
 
 
 def locate(where: str | Path) -> Path | str:
-    """Returns an absolute path, or a URL: the same place whatever the program does later.
+    """Returns an absolute path or a URL, which stays valid whatever the program does later.
 
     A cache in front of a URL is left out, since it would hide what other machines write.
 
@@ -29,7 +29,7 @@ def locate(where: str | Path) -> Path | str:
     """
     text = _CACHES.sub("", str(where))
     if "://" not in text and (lost := _LOST_SLASH.fullmatch(text)):
-        # `Path` has made one slash of two.
+        # `Path` has collapsed the two slashes into one.
         root = "/" if lost[1] in ("file", "local") else ""
         text = f"{lost[1]}://{root}{lost[2].replace(os.sep, '/')}"
     if "://" in text and not text.startswith(("file://", "local://")):
@@ -65,7 +65,7 @@ def shown(where: str | Path) -> str:
 
 
 def secrets_in(url: str) -> list[str]:
-    """Returns what `shown` hides, in each form in which a client may repeat it in an error."""
+    """Returns the secrets that `shown` hides, in every form that a client's error may quote."""
     whole = [found[1] for pattern in (_PASSWORD, _QUERY) if (found := pattern.search(url))]
     # A client that misreads a password with a slash quotes a piece of it.
     pieces = [piece for text in whole for piece in re.split("[/@?#&]", text) if len(piece) > 2]

@@ -12,12 +12,12 @@ LOG = logging.getLogger("thinwire")
 
 
 def detail(text: str, *values: object) -> None:
-    """Logs what few readers need: at the debug level, unless the command has `--log`."""
+    """Logs a detail at the debug level, or at the info level if the command has `--log`."""
     LOG.log(logging.INFO if command_options().get("log") else logging.DEBUG, text, *values)
 
 
 def for_own_code(text: str, *values: object) -> None:
-    """Logs a line for a program that calls thinwire itself; under `thinwire run` it is a detail."""
+    """Logs at the info level if a program calls thinwire itself; a `detail` in `thinwire run`."""
     (detail if command_options() else LOG.info)(text, *values)
 
 

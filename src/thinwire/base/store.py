@@ -1,7 +1,7 @@
-"""Files that several machines share: in a folder that all see, or at a URL of fsspec.
+"""Files that several machines share, in a shared folder or at an fsspec URL.
 
-A file is whole or not there. Buckets `create` theirs, which succeeds for exactly one of several
-workers. Snapshots `write` theirs in pieces, and replace what was there.
+A file is either complete or absent. Buckets use `create`, which succeeds for exactly one of several
+workers. Snapshots use `write`, which writes in pieces and replaces an existing file.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from thinwire.base.platforms import native
 from thinwire.errors import ConfigError, FrameError
 
 EXCLUSIVE = ("s3", "s3a", "gcs", "gs", "abfs", "abfss", "az", "memory")
-"""Protocols of object stores: they have no folders, show an object only when it is whole, and may
-refuse to create one twice. With any other fsspec looks first and then writes."""
+"""Protocols of object stores: they have no folders, show an object only when it is complete, and
+may refuse to create one twice. With any other protocol, fsspec checks first and then writes."""
 RANGED = ("s3", "s3a")
 """Protocols whose client reads a range with one request, but asks for the size if given none."""
 UNBOUNDED = 1 << 50
-"""An end for such reads."""
+"""The end offset with which a whole object is read as a range; see `RANGED`."""
 IN_PARTS = ("s3", "s3a")
-"""Protocols whose client cuts a file into parts as it was written, unless told otherwise."""
+"""Protocols whose client sizes upload parts by how the file was written, unless told otherwise."""
 TRIES = 100
-"""How often a folder is listed anew if something vanishes from it meanwhile."""
+"""How often a folder listing is tried if entries vanish while it runs."""
 _ONE = threading.RLock()
 _PART = re.compile(r"\.(.+)-[0-9a-f]{12}\.part")
 _SECRET = re.compile("secret|pass|token|key|credential|connection_string")
@@ -41,19 +41,19 @@ _REFUSALS = (
     "ClientAuthenticationError", "AuthenticationException", "NoCredentialsError", "RefreshError",
     "ParamValidationError", "error_perm",
 )  # fmt: skip
-"""Errors of clients, by name, since none of these needs to be installed."""
+"""Errors with which clients refuse a call; by name, since no client needs to be installed."""
 
 Reading = tuple[Callable[[int, int], bytes], int]
-"""A function that returns a file's bytes from one place up to another, and the file's size."""
+"""A function that returns a file's bytes between two offsets, and the file's size."""
 
 
 class Store(ABC):
-    """Holds objects by name; names have parts, as paths do.
+    """Holds objects by name; names are separated by slashes, like paths.
 
     Attributes:
-        exclusive: whether of several that create one object at once, exactly one succeeds.
-        restarts: whether it is a process that may start after its clients, end, and start again.
-        changes: is set when an object appears; None if the store cannot tell.
+        exclusive: whether exactly one of several concurrent creations of an object succeeds.
+        restarts: whether the store is a process that may start after its clients, end, and restart.
+        changes: an event that is set when an object appears; None if the store cannot tell.
     """
 
     exclusive = True
@@ -61,7 +61,7 @@ class Store(ABC):
     changes: threading.Event | None = None
 
     def connections(self) -> int:
-        """Returns how often it has connected; 0 if it cannot tell."""
+        """Returns how many times the store has connected; 0 if it cannot tell."""
         return 0
 
     def seconds_unheard(self) -> float:
@@ -69,7 +69,7 @@ class Store(ABC):
         return 0.0
 
     def free_bytes(self) -> int | None:
-        """Returns the room on its disk; None if it cannot tell."""
+        """Returns the free bytes on the store's disk; None if it cannot tell."""
         return None
 
     @abstractmethod
@@ -77,7 +77,7 @@ class Store(ABC):
         """Makes an object; returns False, and changes nothing, if there is one of that name."""
 
     def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
-        """Does the same as `create` with an object in pieces; most clients need them as one."""
+        """Like `create`, for an object given in pieces; most clients need them joined."""
         return self.create(name, b"".join(pieces))
 
     @abstractmethod
@@ -86,33 +86,33 @@ class Store(ABC):
 
     @abstractmethod
     def names(self, folder: str) -> list[str]:
-        """Returns the names of the objects and folders directly in a folder, without its own."""
+        """Lists the objects and subfolders directly in a folder, without the folder's prefix."""
 
     @abstractmethod
     def remove(self, names: Iterable[str]) -> None:
         """Removes exactly these objects; a name that ends in a slash is a folder, if empty."""
 
     def probe(self, name: str) -> bool:
-        """Tries with an object of this name whether the store is `exclusive`, and returns that."""
+        """Tests whether the store is `exclusive` by creating `name` twice; returns the result."""
         self.create(name, b"1")
         self.exclusive = self.exclusive and not self.create(name, b"2")
         return self.exclusive
 
     def names_at_hand(self, folder: str) -> list[str] | None:
-        """Returns a folder's `names` if that needs no wait; else None."""
+        """Returns `names(folder)` if that is available without waiting; otherwise None."""
         return None
 
     def mute(self, folder: str, stems: Sequence[str]) -> None:  # noqa: B027
         """Tells a listener not to push the objects with these stems in a folder. It never waits."""
 
     def bind(self, run: str, but: tuple[str, ...]) -> None:  # noqa: B027
-        """Makes encrypted objects valid in one run alone, unless their names begin like `but`."""
+        """Makes encrypted objects valid only in `run`, except names with a prefix in `but`."""
 
     def close(self) -> None:  # noqa: B027
-        """Ends the connections that it keeps open."""
+        """Closes the store's open connections."""
 
     def renew(self) -> None:  # noqa: B027
-        """Makes the next call connect again, with the credentials that are found then."""
+        """Makes the next call reconnect, with the credentials that are current then."""
 
     def explain(self, error: BaseException) -> str:
         """Returns an error of this store as text, without any secret."""
@@ -120,7 +120,7 @@ class Store(ABC):
 
 
 class Backend(Store):
-    """A store that holds bytes as they are, and so can also write and read files in pieces."""
+    """A store that holds bytes unchanged, and so can also write and read files in pieces."""
 
     @abstractmethod
     def make(self) -> None:
@@ -128,7 +128,7 @@ class Backend(Store):
 
     @abstractmethod
     def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:
-        """Has `fill` write a file with a checksum, whole or not at all, over an older one."""
+        """Atomically writes or replaces a file with a checksum; `fill` writes its content."""
 
     @abstractmethod
     def reading(self, name: str) -> AbstractContextManager[Reading]:
@@ -142,7 +142,7 @@ def open_backend(
 
     Args:
         where: a folder, or a URL of fsspec such as "s3://bucket/run".
-        options: for fsspec, such as credentials.
+        options: storage options for fsspec, such as credentials.
 
     Raises:
         ConfigError: fsspec does not know the URL, lacks a package for it, or cannot connect.
@@ -161,14 +161,14 @@ def open_store(
     """Returns `open_backend(where, options)`; with a key file, all its objects are encrypted.
 
     Raises:
-        ConfigError: it cannot be opened, or the key file holds no key.
+        ConfigError: the store cannot be opened, or the key file holds no key.
     """
     backend = open_backend(where, options)
     return backend if key is None else EncryptedStore(backend, read_key_file(key))
 
 
 def lasts(error: BaseException) -> bool:
-    """Returns whether a store has refused a call, so that trying again will not help.
+    """Returns whether an error is a permanent refusal by the store, so that a retry will not help.
 
     Example:
         >>> lasts(PermissionError("Access Denied")), lasts(TimeoutError())
@@ -187,7 +187,7 @@ def lasts(error: BaseException) -> bool:
 
 
 def _status_behind(error: BaseException) -> int | None:
-    """Returns the HTTP status of an error of s3fs, which keeps botocore's as the cause."""
+    """Returns the HTTP status of an s3fs error, which has botocore's error as its cause."""
     answer = getattr(error.__cause__, "response", None)
     if not isinstance(answer, Mapping):
         return None
@@ -195,7 +195,7 @@ def _status_behind(error: BaseException) -> int | None:
 
 
 def _says_it_exists(error: BaseException) -> bool:
-    """Returns whether a conditional write failed on its condition, and not by chance.
+    """Returns whether a conditional write failed because the object exists, not by chance.
 
     Example:
         >>> _says_it_exists(FileExistsError()), _says_it_exists(OSError(errno.EBUSY, "Slow Down"))
@@ -221,11 +221,11 @@ def equal_parts(url: str) -> dict[str, Any]:
 
 
 class EncryptedStore(Store):
-    """Another store, whose objects only the holders of a key can read or make.
+    """Wraps a store so that only the holders of a key can read or create its objects.
 
     Names and sizes of objects stay readable. An object is valid only under its own name and, after
-    `bind`, in its own run: one that was copied from elsewhere is refused. One that was cut short or
-    altered reads as empty, which its reader takes for damaged.
+    `bind`, in its own run: one that was copied from elsewhere is refused. One that was truncated or
+    altered reads as empty, which its reader treats as damaged.
 
     Args:
         store: holds the encrypted objects.
@@ -305,16 +305,16 @@ class EncryptedStore(Store):
 
 
 def _part_of(name: str) -> str:
-    """Returns a name, hidden and unique, under which a file is written before it gets its own."""
+    """Returns a hidden, unique temporary name, under which `name` is written before publishing."""
     folder, slash, file = name.rpartition("/")
     return f"{folder}{slash}.{file}-{os.urandom(6).hex()}.part"
 
 
 class FolderStore(Backend):
-    """A folder of this machine, or one that is mounted on all.
+    """A store in a local folder, or in one that all machines have mounted.
 
     Args:
-        path: made at the first write, and never again: if it vanishes later, its disk is gone.
+        path: the folder. It is created only at the first write: if it vanishes, its disk is gone.
         is_durable: False if `create` need not wait for the disk, since readers verify each object.
     """
 
@@ -369,8 +369,8 @@ class FolderStore(Backend):
                     return file.read()
             except (FileNotFoundError, NotADirectoryError):
                 if again:
-                    # NFS may remember for half a minute that there was no such file. To open the
-                    # folder makes it look; all its names would be one for each round so far.
+                    # NFS may cache the file's absence for half a minute. Opening the folder makes
+                    # it check again; a full listing would have one name for each round so far.
                     with suppress(OSError), os.scandir(path.parent) as entries:
                         next(entries, None)
         return None
@@ -384,7 +384,7 @@ class FolderStore(Backend):
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
             path, is_folder = self.path / name, name.endswith("/")
-            # A writer that was killed has left a part.
+            # A writer that was killed may have left a temporary file.
             for part in (path if is_folder else path.parent).glob(".*.part"):
                 if (of := _PART.fullmatch(part.name)) and (is_folder or of[1] == path.name):
                     native.remove(part)
@@ -410,14 +410,14 @@ class FolderStore(Backend):
 
 
 class UrlStore(Backend):
-    """A path in an object store or on another host, by fsspec.
+    """A store in an object store or on another host, accessed through fsspec.
 
     fsspec's `rm`, `mv`, `copy` and `cat` read a path with *, ? or [ as a pattern: for them
     "seed[1]" means "seed1". So this class uses the calls for a single file.
 
     Args:
-        url: such as "s3://bucket/run".
-        options: for fsspec; never shown.
+        url: an fsspec URL, such as "s3://bucket/run".
+        options: storage options for fsspec; never shown.
 
     Raises:
         ConfigError: fsspec does not know the URL, lacks a package for it, or cannot connect.
@@ -427,7 +427,7 @@ class UrlStore(Backend):
         self._protocol = url.partition("://")[0]
         self.exclusive = self._holds_objects = self._protocol in EXCLUSIVE
         if "::" not in url and isinstance(options.get(self._protocol), Mapping):
-            # They were given for a URL with a cache in front.
+            # The options were given for a URL with a cache in front.
             options = options[self._protocol]
         # A client that others share would keep its old credentials. And s3fs lists a folder once,
         # by default, and never notices new objects.
@@ -435,7 +435,7 @@ class UrlStore(Backend):
         self._given = url, {"skip_instance_cache": True, **fresh, **equal_parts(url), **options}
         given = [v for k, v in options.items() if _SECRET.search(k) and isinstance(v, str)]
         self._secrets = [*secrets_in(url), *(secret for secret in given if len(secret) > 3)]
-        # memory:// belongs to this process, whose threads could come between look and write.
+        # memory:// belongs to this process, whose threads could race between check and write.
         self._one_call = _ONE if self._protocol == "memory" else threading.RLock()
         self._fs: Any = None
         self._has_conditions = False
@@ -457,7 +457,7 @@ class UrlStore(Backend):
 
     @contextmanager
     def _client(self) -> Iterator[Any]:
-        """Yields the file system, which has forgotten what it has listed."""
+        """Yields the fsspec file system, with its listings cache cleared."""
         fs = self._connect()
         # FTP and SFTP have one connection, which carries one call at a time.
         with nullcontext() if fs.async_impl else self._one_call:
@@ -496,7 +496,7 @@ class UrlStore(Backend):
                 return True
             if not lasts(error):
                 raise
-            # The store or its client knows no conditional writes, if a plain write succeeds.
+            # If a plain write succeeds, the store or its client lacks conditional writes.
             self.put(name, b"1")
         self.exclusive = False
         return False
@@ -514,7 +514,7 @@ class UrlStore(Backend):
                 return False
             except Exception as error:
                 if _status_behind(error) == 501 and not self._has_conditions:
-                    # Only clients that decide something have asked by `probe`.
+                    # Only clients that make decisions have called `probe` first.
                     self.exclusive = False
                     return self.create(name, data)
                 # Some stores raise another error if the object exists.
@@ -524,7 +524,7 @@ class UrlStore(Backend):
         return True
 
     def put(self, name: str, data: bytes) -> None:
-        """Writes an object, whole or not at all, in place of one of that name."""
+        """Atomically writes an object, replacing any existing one of that name."""
         with self._client() as fs:
             if self._holds_objects:
                 fs.pipe_file(self._at(name), data)
@@ -548,7 +548,7 @@ class UrlStore(Backend):
 
     @contextmanager
     def _renamed(self, fs: Any, part: str, name: str) -> Iterator[Any]:
-        """Yields a file to write, which gets its name after the block."""
+        """Yields the temporary file `part` for writing, and renames it to `name` afterwards."""
         source, target = self._at(part), self._at(name)
         try:
             with fs.open(source, "wb") as file:

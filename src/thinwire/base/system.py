@@ -1,6 +1,6 @@
-"""The clock, the threads and the random bytes of a process, behind one object.
+"""Puts a process's clock, threads and source of random bytes behind one object.
 
-Code that waits, or decides by a timeout, is given a `System`. A simulator gives its own, and so
+Code that waits, or decides by a timeout, is given a `System`. A simulator passes its own, and so
 runs that same code deterministically, in virtual time.
 """
 
@@ -19,20 +19,20 @@ POLL_INTERVAL = 0.1
 
 
 class Thread(Protocol):
-    """What `System.start_thread` returns."""
+    """The interface of the thread handle that `System.start_thread` returns."""
 
     def is_alive(self) -> bool:
         """Returns whether the thread still runs."""
 
     def join(self, timeout: float | None = None) -> None:
-        """Waits until it has ended, or for at most `timeout` seconds."""
+        """Waits until the thread has ended, or for at most `timeout` seconds."""
 
 
 class System:
     """The real operating system."""
 
     def monotonic(self) -> float:
-        """Returns seconds that all processes of this machine count alike."""
+        """Returns the seconds of a monotonic clock that all processes of this machine share."""
         # Before Python 3.13, `monotonic` of Windows ticks every 16 ms, which is too slow for steps.
         return time.perf_counter()
 
@@ -41,7 +41,7 @@ class System:
         return time.time()
 
     def sleep(self, seconds: float) -> None:
-        """Waits for so many seconds."""
+        """Sleeps for `seconds`."""
         time.sleep(seconds)
 
     def wait(
@@ -84,11 +84,11 @@ class System:
         return ThreadPoolExecutor(size, thread_name_prefix=name)
 
     def random_bytes(self, count: int) -> bytes:
-        """Returns bytes that no other process gets, whatever seed the program has set."""
+        """Returns `count` random bytes that are unique to this process, whatever seed is set."""
         return os.urandom(count)
 
     def random_bits(self, count: int) -> int:
-        """Returns such a number below 2 ** count, for a count of up to 64."""
+        """Returns a number below 2 ** count from `random_bytes`, for a count of up to 64."""
         return int.from_bytes(self.random_bytes(8), "little") >> (64 - count)
 
 

@@ -3,10 +3,10 @@
     8 bytes   `MAGIC`
     8 bytes   the length of the outline, little-endian
     outline   JSON: the dtype, shape and order of axes of each tensor, and the value
-    4 bytes   its CRC-32
-    then      for each tensor its raw entries, and their CRC-32
+    4 bytes   the outline's CRC-32
+    then      for each tensor its raw elements, and their CRC-32
 
-In the outline, all that is no JSON scalar is a list that begins with its kind, such as
+In the outline, every value but a JSON scalar is a list that begins with its kind, such as
 ["tuple", 0.9, 0.999] or ["tensor", 3]. safetensors has no nesting, and cannot write to a stream.
 """
 
@@ -40,7 +40,7 @@ _FACTORIES: dict[str | None, Any] = {
     None: None,
     **{kind.__name__: kind for kind in (dict, list, set, int, float)},
 }
-"""What a `defaultdict` may call for a missing key."""
+"""The `default_factory` values that a saved `defaultdict` may have, by name."""
 _OTHERS: dict[str, Callable[..., Any]] = {
     "bytes": b64decode,
     "defaultdict": lambda factory, items: defaultdict(_FACTORIES[factory], items),
@@ -63,7 +63,7 @@ class Sink(Protocol):
 
 
 def save(value: Any, file: Sink) -> None:
-    """Writes a value. One with other classes, such as a DTensor, is left to `torch.save`.
+    """Writes a value to a file; uses `torch.save` if it holds other classes, such as a DTensor.
 
     Example:
         >>> save({0: (torch.ones(2), "a")}, file := io.BytesIO())
@@ -106,7 +106,7 @@ def _axes(tensor: Tensor) -> list[int]:
 
 
 def _outline(value: Any, tensors: dict[Tensor, int]) -> Any:
-    """Returns a value as JSON, and numbers its tensors."""
+    """Converts a value to its JSON outline, and numbers its tensors in `tensors`."""
     if isinstance(value, np.generic):
         value = value.item()
     kind = type(value)
@@ -156,21 +156,21 @@ def _filled(outline: Any, tensors: list[Tensor]) -> Any:
 
 
 def is_tensor_file(file: IO[bytes]) -> bool:
-    """Returns False for an archive of `torch.save`, or anything else."""
+    """Returns whether a file begins with `MAGIC`; False for an archive of `torch.save`."""
     file.seek(0)
     return file.read(len(MAGIC)) == MAGIC
 
 
 def load(file: IO[bytes], with_values: bool = True, with_classes: bool = False) -> Any:
-    """Returns what `save` or `torch.save` has written, with its tensors on the host.
+    """Loads a value written by `save` or `torch.save`, with its tensors on the host.
 
     Args:
-        file: is read from its start, and must be seekable.
-        with_values: False leaves the tensors unread where it can, on the meta device.
+        file: a seekable file, which is read from its start.
+        with_values: if False, tensors stay unread, on the meta device, where that is possible.
         with_classes: whether an archive may hold classes that torch's `weights_only` allows.
 
     Raises:
-        ValueError: it is damaged; an `UnknownClass` if it holds such classes, and may not.
+        ValueError: the file is damaged; an `UnknownClass` if it holds a class that is not allowed.
     """
     try:
         size = file.seek(0, io.SEEK_END)

@@ -24,7 +24,7 @@ from thinwire.base.private_apis.torch import STATE_METADATA
 
 FIRST_SAFE_TORCH = "2.10"
 PIECE = 1 << 24
-"""Bytes that are read at a time."""
+"""The number of bytes that are read at a time."""
 _STORAGES = {
     "Double": torch.float64, "Float": torch.float32, "Half": torch.float16,
     "BFloat16": torch.bfloat16, "Long": torch.int64, "Int": torch.int32, "Short": torch.int16,
@@ -49,7 +49,7 @@ class UnknownClass(ValueError):
 
 
 def named(kind: type, name: str) -> Any:
-    """Returns the dtype or the layout of a name such as "torch.float32"."""
+    """Returns the dtype or layout with a name such as "torch.float32"."""
     found = vars(torch).get(name.removeprefix("torch."))
     if not isinstance(found, kind):
         raise UnknownClass(f"it names {name!r}")
@@ -57,7 +57,7 @@ def named(kind: type, name: str) -> Any:
 
 
 def sparse_tensor(layout: str, parts: list[Tensor], shape: list[int]) -> Tensor:
-    """Returns a sparse tensor of its indices and values; wrong indices raise an error."""
+    """Builds a sparse tensor from its indices and values; invalid indices raise an error."""
     checks = not parts[-1].is_meta
     make: Any = torch.sparse_coo_tensor
     options: dict[str, Any] = {"device": parts[-1].device, "check_invariants": checks}
@@ -74,7 +74,7 @@ class _Storage(NamedTuple):
 
 
 class _Call:
-    """A call that a pickle asks for. Each global has a subclass of its name; none does anything."""
+    """A record of a call that a pickle requests. Each global gets an inert subclass of its name."""
 
     __slots__ = ("arguments",)
     arguments: tuple[Any, ...]
@@ -99,7 +99,7 @@ class _Call:
 
 
 class _Unpickler(pickle.Unpickler):
-    """Imports nothing, and hands out no object that outlives the load."""
+    """An unpickler that imports nothing, and hands out no object that outlives the load."""
 
     def __init__(self, archive: ZipFile) -> None:
         (name,) = (each for each in archive.namelist() if each.endswith("/data.pkl"))
@@ -178,7 +178,7 @@ class _Builder:
 
 
 def read_into(file: IO[bytes], place: memoryview) -> None:
-    """Fills memory from a file, piece by piece; raises an EOFError if that is too short."""
+    """Fills `place` from a file in pieces; raises an EOFError if the file is too short."""
     done = 0
     while done < len(place):
         piece = file.read(min(PIECE, len(place) - done))
@@ -198,7 +198,7 @@ def _view(raw: Tensor, dtype: torch.dtype, offset: int, shape: Any, strides: Any
 
 
 def load(file: IO[bytes], with_values: bool, with_classes: bool) -> Any:
-    """Returns the content of an archive; the arguments are those of `tensor_file.load`."""
+    """Loads a `torch.save` archive; see `tensor_file.load` for the arguments."""
     size = file.seek(0, io.SEEK_END)
     with ZipFile(file) as archive:
         members = archive.infolist()

@@ -13,16 +13,16 @@ from thinwire.base.store import Store
 from thinwire.base.system import REAL, System
 
 HEADERS = 66 / 1448
-"""What Ethernet, IP and TCP add to each byte of a full packet."""
+"""The bytes of Ethernet, IP and TCP headers per payload byte of a full packet."""
 ACKS = HEADERS / 2
-"""What flows back for each byte: TCP acknowledges every second packet."""
+"""The bytes of acknowledgements per payload byte: TCP acknowledges every second packet."""
 REQUEST = 800
 RESPONSE = 400
 LISTED_NAME = 250
-"""About the bytes of a call to an object store: its signed request, the headers of its response,
-and each entry of a listing."""
+"""The approximate bytes of a call to an object store: its signed request, the headers of its
+response, and each entry of a listing."""
 BURST_SECONDS = 0.02
-"""A capped link keeps so much unused time, which makes up for sleeps that end late."""
+"""The seconds of unused time that a capped link can save up, to make up for late wake-ups."""
 SMALL_MESSAGE = 1 << 11
 
 
@@ -30,8 +30,8 @@ class Throttle:
     """Keeps one direction of a link within a rate, by making its callers wait.
 
     Args:
-        limit: bits a second, with the headers of packets; None for no limit.
-        system: has the clock.
+        limit: bits per second, including packet headers; None for no limit.
+        system: provides the clock.
     """
 
     def __init__(self, limit: float | None = None, system: System = REAL) -> None:
@@ -41,17 +41,17 @@ class Throttle:
         self._lock = Lock()
 
     def bytes_in(self, seconds: float) -> int:
-        """Returns how many it lets through in this time, but more than those of a small message."""
+        """Returns how many bytes may pass in `seconds`, but at least twice `SMALL_MESSAGE`."""
         if self._limit is None:
             return sys.maxsize
         return max(2 * SMALL_MESSAGE, int(seconds * self._limit / 8))
 
     def wait(self, nbytes: int, began: float | None = None) -> None:
-        """Returns when such a link would have carried these bytes; any thread may call this.
+        """Blocks until a link at the limit would have carried `nbytes`; thread-safe.
 
         Args:
-            nbytes: of data.
-            began: the monotonic clock when they began to move, if they have moved already.
+            nbytes: the size of the data, without headers.
+            began: the monotonic time at which the transfer began, if it has already happened.
         """
         if self._limit is None:
             return
@@ -60,7 +60,7 @@ class Throttle:
         with self._lock:
             start = max(self._busy_until, (now if began is None else began) - BURST_SECONDS)
             done = self._busy_until = start + seconds
-        # A heartbeat or an answer is counted, but passes a long transfer of another thread.
+        # A heartbeat or a reply is counted, but overtakes a long transfer of another thread.
         if nbytes > SMALL_MESSAGE and done > now:
             self._system.sleep(done - now)
 
@@ -69,11 +69,11 @@ class Traffic:
     """Bytes sent and received so far. The data is counted; the packets' headers are estimated.
 
     Args:
-        limit: the user's cap on each direction, in bits a second; None for none.
+        limit: the user's cap on each direction, in bits per second; None for no cap.
 
     Attributes:
-        up, down: those who move bytes wait for these.
-        on_count: gets `on_link` whenever that has grown, from one thread at a time.
+        up, down: the throttles on which senders and receivers wait.
+        on_count: is called with the result of `on_link` when it grows, from one thread at a time.
     """
 
     def __init__(self, limit: float | None = None) -> None:
@@ -126,7 +126,7 @@ class LinkMeter:
     def __init__(self, read: Callable[[], tuple[int, int]]) -> None:
         self._read = read
         self._own = (0, 0)
-        # What any training has claimed; all meters of one link share this list.
+        # The bytes that all trainings have claimed; all meters of one link share this list.
         self._claimed = [0, 0]
         self._lock = threading.RLock()
 
@@ -141,7 +141,7 @@ class LinkMeter:
         return self._read()
 
     def claim(self) -> tuple[int, int]:
-        """Takes the bytes that no training has claimed, and returns all of this training's."""
+        """Claims all unclaimed bytes, and returns this training's total bytes sent and received."""
         with self._lock:
             sent, received = self._read()
             own_sent = self._own[0] + sent - self._claimed[0]
@@ -152,7 +152,7 @@ class LinkMeter:
 
 
 class CountedStore(Store):
-    """A bucket or a shared folder, whose calls are counted. A port counts its own messages."""
+    """Wraps an object store or shared folder to count its traffic. A port counts its own bytes."""
 
     def __init__(self, store: Store, traffic: Traffic, is_folder: bool) -> None:
         self._store = store
@@ -164,7 +164,7 @@ class CountedStore(Store):
         return str(self._store)
 
     def _count(self, sent: int = 0, received: int = 0) -> None:
-        if self._is_folder:  # What a network disk adds is not known, and a local one adds nothing.
+        if self._is_folder:  # A network disk's overhead is unknown, and a local disk has none.
             self._traffic.add(sent, received)
         else:
             self._traffic.add(sent + REQUEST, received + RESPONSE)

@@ -23,13 +23,13 @@ def is_network_volume(folder: Path) -> bool:
 
 
 def open_lock_of_folder(folder: Path) -> int:
-    """Opens what stands for a folder in `files.lock`, on all machines that have mounted it.
+    """Opens a handle with which `files.lock` locks a folder, on all machines that have mounted it.
 
-    NFS keeps the lock of a directory on the client. Only that of a regular file, open for writing,
-    reaches the server.
+    NFS keeps the lock of a directory on the client. Only the lock of a regular file that is open
+    for writing reaches the server.
     """
     if is_network_volume(folder):
-        # Beside it where possible, since scripts refuse an output folder that is not empty.
+        # Beside the folder where possible, since scripts refuse an output folder that is not empty.
         is_root = os.path.ismount(folder)
         file = (folder if is_root else folder.parent) / f".{'' if is_root else folder.name}.lock"
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""`Watch` and `Deadline`: what a run checks, and when a round counts as late."""
+"""`Watch` and `Deadline`: the health checks of a run, and when a round counts as late."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from thinwire.base.arguments import in_range, of_kind, one_of, whole
 from thinwire.base.value import Value
 
 FEWEST = 5
-"""Rounds that must have been measured before any counts as late."""
+"""The number of rounds that must have been timed before any counts as late."""
 WINDOW = 64
-"""The usual time of a round is the median of so many last ones."""
+"""The number of recent rounds whose median is the usual duration of a round."""
 NORMAL = 1.4826
-"""The median distance from the median, times this, is a normal law's standard deviation."""
+"""Converts the median absolute deviation to the standard deviation of a normal distribution."""
 
 
 @dataclass(frozen=True, repr=False)
 class Deadline(Value):
-    """When a round is late: after the median of the last rounds and so many deviations.
+    """Defines when a round is late: after the median of recent rounds plus some deviations.
 
     A late round continues, and the log names the ranks that this one waits for. If a wait of Gloo
     expires, it breaks all connections of the group, so only `hard` ends a wait, with an error.
 
     Args:
-        deviations: k. A deviation is 1.4826 times the median distance from the median, which one
-            straggler does not move.
-        least: seconds; no round is late sooner.
+        deviations: k, the number of deviations. A deviation is 1.4826 times the median absolute
+            deviation, which one straggler does not move.
+        least: the minimum time in seconds before a round is late.
         hard: seconds after which a rank that has sent nothing ends the run with a `RoundTimeout`;
             None leaves it to the process group's own timeout.
 
@@ -53,7 +53,7 @@ class Deadline(Value):
         """Returns the seconds after which a round is late, None while too few are known.
 
         Args:
-            past: seconds that the last rounds took.
+            past: the durations of the recent rounds, in seconds.
         """
         if len(past) < FEWEST:
             return None
@@ -64,7 +64,7 @@ class Deadline(Value):
 
 @dataclass(frozen=True, repr=False)
 class Watch(Value):
-    """What a run checks, and what happens to a round that holds a NaN or an infinity.
+    """Configures a run's health checks, and the handling of a round with a NaN or an infinity.
 
     "raise": all ranks raise the same `NonFiniteError`, and no update is applied.
     "skip": no worker's update is applied. All return to the anchor without their last local steps,
@@ -76,13 +76,13 @@ class Watch(Value):
     rounds in a row the error is raised all the same.
 
     Args:
-        nonfinite: one of these.
+        nonfinite: "raise", "skip" or "drop", as described above.
         compare: rounds from one comparison of the replicas to the next, 0 for never; each rank
-            sends 16 bytes a tensor. Before a snapshot they are always compared.
-        deadline: when a round is late.
+            sends 16 bytes per tensor. Replicas are always compared before a snapshot.
+        deadline: defines when a round is late.
         frozen: "raise" ends the run with an error if a program writes to frozen weights in a way
-            that makes them differ between workers; "ignore" lets each worker have its own; "warn"
-            does so, too, and names the first such tensor.
+            that makes them differ between workers; "ignore" lets each worker keep its own values;
+            "warn" does so, too, and names the first such tensor.
     """
 
     nonfinite: Literal["raise", "skip", "drop"] = "raise"

@@ -1,9 +1,9 @@
-"""All that differs between operating systems. No other module asks which system it runs on.
+"""All code that differs between operating systems. No other module checks the platform.
 
     posix.py, windows.py             files, processes and signals; `native` is this system's
     posix_tree.py, windows_tree.py   a command with all its processes; tree.py has this system's
     keeper.py                        the process that stands between posix_tree.py and the command
-    linux.py                         what only Linux tells; elsewhere these functions find nothing
+    linux.py                         Linux-only features; elsewhere these functions find nothing
 
 The two modules of a pair have the same public names. posix.py and posix_tree.py say what each must
 do, and the modules for Windows say only how they differ.
@@ -23,7 +23,7 @@ __all__ = ["STOP_SIGNALS", "native", "signals_named"]
 
 
 def signals_named(*names: str) -> tuple[signal.Signals, ...]:
-    """Returns those of these signals that this system has."""
+    """Returns the signals with these names, leaving out any that this system lacks."""
     return tuple(signal.Signals[name] for name in names if name in signal.Signals.__members__)
 
 

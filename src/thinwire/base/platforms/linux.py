@@ -1,4 +1,4 @@
-"""What only Linux tells or does. On other systems these functions find nothing, or do nothing."""
+"""Linux-only queries and calls. On other systems these functions find nothing or do nothing."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def processor() -> str:
 
 
 def is_bare_metal() -> bool:
-    """Returns whether the processor says that no hypervisor runs this system; only x86 does."""
+    """Returns whether the CPU flags show that there is no hypervisor; only x86 reports this."""
     with suppress(OSError), open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if line.startswith("flags"):
@@ -37,14 +37,14 @@ def is_bare_metal() -> bool:
 
 
 def boot_id() -> str:
-    """Returns a text that is new each time that a machine starts."""
+    """Returns an identifier that changes each time the machine boots."""
     with suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text()
     return ""
 
 
 def network_namespace() -> str:
-    """Returns the name of this process's."""
+    """Returns the name of this process's network namespace, or "" if it is unknown."""
     with suppress(OSError):
         return os.readlink("/proc/self/ns/net")
     return ""
@@ -56,13 +56,13 @@ def is_wsl() -> bool:
 
 
 def end_with_parent(number: int) -> None:
-    """Asks for a signal to this process when its parent ends."""
+    """Asks the kernel to send signal `number` to this process when its parent exits."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
 
 
 def drop_from_page_cache(handle: int, start: int, length: int) -> None:
-    """Frees the system's copy in memory of a part of a file."""
+    """Evicts a range of a file from the page cache."""
     if sys.platform == "linux":
         with suppress(OSError):  # A hint, which not every file system takes.
             os.posix_fadvise(handle, start, length, os.POSIX_FADV_DONTNEED)
@@ -84,7 +84,7 @@ def own_sockets() -> list[tuple[int, int]]:
 
 @contextmanager
 def borrowed_socket(file: int) -> Iterator[socket.socket | None]:
-    """Yields one of `own_sockets`, which stays its owner's; None unless it is of IPv4 or IPv6."""
+    """Yields a descriptor of `own_sockets` as a socket, never closing it; None if not IPv4/IPv6."""
     borrowed = None
     if sys.platform == "linux":
         # With SOCK_NONBLOCK Python leaves its blocking mode alone.
@@ -104,7 +104,7 @@ def borrowed_socket(file: int) -> Iterator[socket.socket | None]:
 
 
 def tcp_info(connection: socket.socket, size: int) -> bytes:
-    """Returns up to so many bytes of a connection's `struct tcp_info`."""
+    """Returns up to `size` bytes of a connection's `struct tcp_info`."""
     if sys.platform == "linux":
         return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
     return b""
@@ -113,7 +113,7 @@ def tcp_info(connection: socket.socket, size: int) -> bytes:
 def send_probes(
     over: socket.socket, idle: int, interval: int, count: int, unless_below: int
 ) -> None:
-    """Turns TCP's keepalive on, unless it is on already with an idle time below so many seconds."""
+    """Enables TCP keepalive, unless it is on with an idle time below `unless_below` seconds."""
     if sys.platform == "linux":
         tcp = socket.IPPROTO_TCP
         is_on = over.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
@@ -136,7 +136,7 @@ def dropped_datagrams(receiver: socket.socket) -> int:
 
 
 def limit_retransmissions(connected: socket.socket, seconds: float) -> None:
-    """Ends a TCP connection whose bytes stay unacknowledged for so long."""
+    """Makes a TCP connection fail if sent data stays unacknowledged for `seconds`."""
     if sys.platform == "linux":
         with suppress(OSError):  # Sandboxes may lack the option.
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1e3 * seconds))
@@ -146,7 +146,7 @@ def limit_retransmissions(connected: socket.socket, seconds: float) -> None:
 
 
 def listen_locally(name: str) -> socket.socket:
-    """Returns a listening socket."""
+    """Returns a socket that listens under `name` in the abstract namespace."""
     with _local_socket() as local:
         local.bind(f"\0{name}")
         local.listen()
@@ -161,13 +161,13 @@ def connect_locally(name: str) -> socket.socket:
 
 
 def send_socket(local: socket.socket, sent: socket.socket) -> None:
-    """Gives an open socket to the process at the other end of a local connection."""
+    """Passes an open socket to the process at the other end of a local connection."""
     if sys.platform == "linux":
         socket.send_fds(local, [b"s"], [sent.fileno()])
 
 
 def receive_socket(local: socket.socket) -> socket.socket:
-    """Returns what the other end has given to `send_socket`."""
+    """Receives the socket that the other end of a local connection passed to `send_socket`."""
     if sys.platform == "linux":
         for handle in socket.recv_fds(local, 1, 1)[1]:
             os.set_inheritable(handle, False)

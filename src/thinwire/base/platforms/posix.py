@@ -24,28 +24,28 @@ NAME = "macOS" if sys.platform == "darwin" else "Linux"
 NO_FOLLOW = os.O_NOFOLLOW
 """The flag with which `os.open` refuses a symbolic link."""
 COMMAND_VARIABLES: Mapping[str, str] = {}
-"""What a joined script needs in its environment to behave as on the other systems."""
+"""Environment variables that a script in join mode needs to behave as on the other systems."""
 GLOO_ON_LOOPBACK: Mapping[str, str] | None = {
     "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"
 }
 """The environment in which Gloo connects processes of one machine; None if rounds use no Gloo."""
 NO_LINGER = struct.pack("ii", 1, 0)
-"""The value of SO_LINGER with which a socket drops what is unsent when it is closed."""
+"""The value of SO_LINGER with which a socket drops unsent data when it is closed."""
 TRITON_ADVICE = "pip install triton, or a CUDA build of torch for Linux, which brings its own"
-"""The way out for a GPU without Triton."""
+"""The advice that is shown for a GPU without Triton."""
 SENDS_TCP_TIMESTAMPS = True
 """Whether TCP's packets have timestamps by default."""
 
 
 def require_posix(what: str, way_out: str) -> None:
-    """Raises a ConfigError on Windows, which says that `what` does not run there."""
+    """On Windows, raises a ConfigError saying that `what` does not run there; a no-op here."""
 
 
 # Files.
 
 
 def lock(handle: int, shared: bool, wait: bool) -> bool:
-    """Does what `base.files.lock` says; raises an OSError if the disk has no locks."""
+    """Implements `base.files.lock`; raises an OSError if the disk does not support locks."""
     kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     try:
         fcntl.flock(handle, kind if wait else kind | fcntl.LOCK_NB)
@@ -55,23 +55,27 @@ def lock(handle: int, shared: bool, wait: bool) -> bool:
 
 
 def open_to_read(path: Path) -> BinaryIO:
-    """Opens a file that others may remove meanwhile."""
+    """Opens a file for reading; other processes may remove it while it is open."""
     return open(path, "rb")
 
 
 def publish(part: Path, path: Path) -> None:
-    """Gives a whole file its name; raises a FileExistsError if that is taken. `part` may stay."""
+    """Publishes the complete file `part` as `path`; `part` may remain afterwards.
+
+    Raises:
+        FileExistsError: `path` already exists.
+    """
     # A link fails if the name exists, on network disks, too.
     os.link(part, path)
 
 
 def replace(source: Path, target: Path) -> None:
-    """Renames a file, in the place of any other of that name."""
+    """Renames a file, replacing any existing file of that name."""
     os.replace(source, target)
 
 
 def rename_folder(folder: Path, target: Path) -> None:
-    """Renames a folder; fails if one of that name holds anything."""
+    """Renames a folder; fails if `target` is a folder that is not empty."""
     folder.rename(target)
 
 
@@ -86,7 +90,7 @@ def overwrite(handle: int, data: bytes) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Returns once the disk has the names in a folder."""
+    """Syncs a folder's entries to the disk."""
     handle = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(handle)
@@ -100,7 +104,7 @@ def is_open_to_others(mode: int) -> bool:
 
 
 def user_number() -> int:
-    """Returns what tells this user's files from others' in the temporary folder."""
+    """Returns a number that distinguishes this user's files in the temporary folder."""
     return os.getuid()
 
 
@@ -120,19 +124,19 @@ def start_apart(
     Args:
         command: the program and its arguments.
         locked: an open file, whose lock then lasts until that process ends.
-        **options: of `subprocess.Popen`.
+        **options: keyword arguments for `subprocess.Popen`.
     """
     kept = () if locked is None else (locked,)
     return subprocess.Popen(command, start_new_session=True, pass_fds=kept, **options)
 
 
 def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
-    """Ends a process of `start_apart` and all that it has started.
+    """Terminates a process started by `start_apart`, and all processes that it has started.
 
     Args:
-        pid: its number.
-        is_running: False if it has exited, so that another process may have its number.
-        at_once: False lets them handle SIGTERM.
+        pid: the process ID.
+        is_running: False if the process has exited, so that its ID may have been reused.
+        at_once: True sends SIGKILL; False sends SIGTERM, which the processes can handle.
     """
     number = signal.SIGKILL if at_once else signal.SIGTERM
     # If none of them is left there is no such group; macOS permits no signal to one that just died.
@@ -145,7 +149,7 @@ def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
 
 
 def wait_for_parent(pid: int) -> None:
-    """Returns when the process with this number, which has started this one, has ended."""
+    """Blocks until the parent process, whose ID is `pid`, has exited."""
     while os.getppid() == pid:
         time.sleep(0.2)
 
@@ -157,7 +161,7 @@ def wait_for_end_of_input() -> None:
 
 
 def allow_open_files(count: int) -> None:
-    """Raises this process's limit of open files to so many, as far as it may."""
+    """Raises this process's limit of open files to `count`, as far as the hard limit allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < count:
         with suppress(ValueError, OSError):
@@ -166,7 +170,7 @@ def allow_open_files(count: int) -> None:
 
 
 def lower_priority() -> None:
-    """Leaves this process about a quarter of a core that others need."""
+    """Lowers this process's priority, so that it gets about a quarter of a contended core."""
     os.nice(5)
 
 
@@ -178,13 +182,13 @@ def cores() -> int:
 
 
 def peak_memory() -> int:
-    """Returns the most bytes of memory that this process has held."""
+    """Returns this process's peak resident memory in bytes."""
     unit = 1 if sys.platform == "darwin" else 1024
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
 
 
 def exit_like(code: int) -> NoReturn:
-    """Ends this process as a command has ended, whose exit code is below zero for a signal."""
+    """Exits the way a command did: with its exit code, or by its signal if `code` is negative."""
     if code < 0:
         # A core file of this process would replace the command's.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -200,7 +204,7 @@ def exit_like(code: int) -> NoReturn:
 
 @contextmanager
 def signals_blocked(numbers: Collection[int]) -> Iterator[None]:
-    """Keeps these signals from this thread during a block, and from the processes it starts."""
+    """Blocks these signals for this thread, and for processes it starts, inside a `with` block."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
@@ -215,17 +219,17 @@ def signal_main_thread(number: int) -> None:
 
 
 def wakeup_pipe() -> tuple[int, int] | None:
-    """Returns both ends of a pipe for `signal.set_wakeup_fd`; None if that takes no pipe."""
+    """Returns both ends of a pipe for `signal.set_wakeup_fd`; None where it accepts no pipe."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     return reading, writing
 
 
 def accept_stop() -> None:
-    """Lets a `ProcessTree` send SIGTERM to this process. Here every process can get it."""
+    """Lets a `ProcessTree` send SIGTERM to this process; a no-op on POSIX, where it always can."""
 
 
-# What users type.
+# Commands that users type.
 
 
 def own_shell() -> str:

@@ -40,16 +40,16 @@ TRITON_ADVICE = "torch for Windows has none, so this is expected there"
 SENDS_TCP_TIMESTAMPS = False
 
 _BUSY_TIMEOUT = 5.0
-"""Seconds for which a call is repeated while another program, such as a scanner, has its file."""
+"""Seconds for which a call is retried while another program, such as a scanner, holds the file."""
 _POLL_INTERVAL = 0.02
 _LOCKED_BYTE = 1 << 62
-"""A lock also bars others from reading its bytes, so it covers one that no file has."""
+"""The offset of the byte to lock. Locked bytes cannot be read, so it lies beyond any file's end."""
 _SHARE_ALL = win32con.FILE_SHARE_READ | win32con.FILE_SHARE_WRITE | win32con.FILE_SHARE_DELETE
 _OVERWRITING = threading.Lock()
 
 
 def require_posix(what: str, way_out: str) -> None:
-    """Always raises the ConfigError."""
+    """Raises a ConfigError saying that `what` does not run on Windows."""
     raise ConfigError(f"{what} needs Linux or macOS, and does not run on Windows: {way_out}")
 
 
@@ -58,7 +58,7 @@ def require_posix(what: str, way_out: str) -> None:
 
 @contextmanager
 def _os_errors(path: Path | None = None) -> Iterator[None]:
-    """Turns the errors of pywin32 into those that Python's own calls raise."""
+    """Converts pywin32 errors into the `OSError`s that Python's own calls raise."""
     try:
         yield
     except pywintypes.error as error:
@@ -66,7 +66,7 @@ def _os_errors(path: Path | None = None) -> Iterator[None]:
 
 
 def _retried(call: Callable[[], _T]) -> _T:
-    """Repeats a call that Windows refuses, as it does while another program has the file open."""
+    """Retries a call that Windows denies, as it does while another program has the file open."""
     deadline = time.monotonic() + _BUSY_TIMEOUT
     while True:
         try:
@@ -83,7 +83,7 @@ def _retried(call: Callable[[], _T]) -> _T:
 
 
 def lock(handle: int, shared: bool, wait: bool) -> bool:
-    """Waits by polling, since Ctrl-C would not end a blocking call."""
+    """Locks an open file. It waits by polling, since Ctrl-C would not end a blocking call."""
     file = msvcrt.get_osfhandle(handle)
     place = pywintypes.OVERLAPPED()
     place.OffsetHigh = _LOCKED_BYTE >> 32
@@ -101,7 +101,10 @@ def lock(handle: int, shared: bool, wait: bool) -> bool:
 
 
 def open_to_read(path: Path) -> BinaryIO:
-    """Python's `open` would keep others from removing the file, for as long as a transfer takes."""
+    """Opens a file for reading in a mode that lets other processes remove it.
+
+    Python's `open` would block the removal for as long as a transfer takes.
+    """
 
     def opened() -> Any:
         with _os_errors(path):
@@ -114,22 +117,22 @@ def open_to_read(path: Path) -> BinaryIO:
 
 
 def publish(part: Path, path: Path) -> None:
-    """Here a rename fails if the name exists, also on disks that have no links."""
+    """Renames `part` to `path`; on Windows this fails if `path` exists, and needs no hard links."""
     _retried(lambda: os.rename(part, path))
 
 
 def replace(source: Path, target: Path) -> None:
-    """Waits while either is open."""
+    """Renames `source` over `target`, retrying while either file is open."""
     _retried(lambda: os.replace(source, target))
 
 
 def rename_folder(folder: Path, target: Path) -> None:
-    """Waits while a file in it is open."""
+    """Renames a folder, retrying while a file in it is open."""
     _retried(lambda: folder.rename(target))
 
 
 def remove(path: Path) -> None:
-    """Renames the file first, since a deleted one may keep its name until its last reader ends."""
+    """Removes a file, renaming it first: a deleted file may keep its name while it has readers."""
     hidden = path.with_name(f".{os.urandom(6).hex()}.removed")
     with suppress(FileNotFoundError):
         _retried(lambda: os.rename(path, hidden))
@@ -137,23 +140,23 @@ def remove(path: Path) -> None:
 
 
 def overwrite(handle: int, data: bytes) -> None:
-    """Windows has no `pwrite`."""
+    """Writes at the start of an open file, under a lock since Windows has no `pwrite`."""
     with _OVERWRITING:
         os.lseek(handle, 0, os.SEEK_SET)
         os.write(handle, data)
 
 
 def sync_folder(folder: Path) -> None:
-    """Windows cannot sync a folder; NTFS keeps names in its journal."""
+    """Does nothing: Windows cannot sync a folder, and NTFS keeps names in its journal."""
 
 
 def is_open_to_others(mode: int) -> bool:
-    """A file's mode says nothing of that here: the file has the permissions of its folder."""
+    """Returns False: on Windows a file has its folder's permissions, whatever its mode says."""
     return False
 
 
 def user_number() -> int:
-    """Each user has a temporary folder."""
+    """Returns 0, since each Windows user has a separate temporary folder."""
     return 0
 
 
@@ -161,13 +164,16 @@ def user_number() -> int:
 
 
 def after_fork(callback: Callable[[], object]) -> None:
-    """Windows has no fork."""
+    """Does nothing, since Windows has no fork."""
 
 
 def start_apart(
     command: Sequence[str], locked: int | None = None, **options: Any
 ) -> subprocess.Popen[Any]:
-    """A child cannot inherit a lock here, so a thread of this process keeps it."""
+    """Starts a process that Ctrl-C does not reach.
+
+    A child cannot inherit a lock on Windows, so a thread of this process holds `locked` instead.
+    """
     flags = subprocess.CREATE_NEW_PROCESS_GROUP
     process = subprocess.Popen(command, creationflags=flags, **options)
     if locked is not None:
@@ -182,7 +188,7 @@ def start_apart(
 
 
 def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
-    """Always ends them at once, since no signal can be sent to them."""
+    """Kills a process and its descendants, always at once, since they cannot be sent a signal."""
     if not is_running:
         return
     with suppress(psutil.Error):
@@ -193,13 +199,16 @@ def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
 
 
 def wait_for_parent(pid: int) -> None:
-    """Here a process keeps the number of its parent after that has ended."""
+    """Waits on the parent itself, since on Windows the parent ID stays the same after it exits."""
     with suppress(psutil.NoSuchProcess):
         psutil.Process(pid).wait()
 
 
 def wait_for_end_of_input() -> None:
-    """Polls, since a waiting read would block each library that looks at the pipe as it loads."""
+    """Blocks until the pipe on standard input is closed.
+
+    It polls, since a blocking read would stall each library that inspects the pipe as it loads.
+    """
     with suppress(pywintypes.error):
         while True:
             win32pipe.PeekNamedPipe(msvcrt.get_osfhandle(0), 0)
@@ -207,7 +216,7 @@ def wait_for_end_of_input() -> None:
 
 
 def allow_open_files(count: int) -> None:
-    """Does nothing, since sockets have no such limit."""
+    """Does nothing, since Windows has no such limit on open sockets."""
 
 
 def lower_priority() -> None:
@@ -215,17 +224,17 @@ def lower_priority() -> None:
 
 
 def cores() -> int:
-    """Counts those of the process's affinity mask."""
+    """Returns the number of cores in this process's affinity mask."""
     return len(psutil.Process().cpu_affinity())
 
 
 def peak_memory() -> int:
-    """Returns the peak of the working set."""
+    """Returns the peak size of this process's working set, in bytes."""
     return int(psutil.Process().memory_info().peak_wset)
 
 
 def exit_like(code: int) -> NoReturn:
-    """No process dies of a signal here, so this exits with the code that a Unix shell shows."""
+    """Exits with a command's exit code; for a signal, with the code that a Unix shell shows."""
     if code < 0:
         sys.exit(128 - code)
     # Python takes the 32 bits of a crash's code only as a signed number.
@@ -237,22 +246,22 @@ def exit_like(code: int) -> NoReturn:
 
 @contextmanager
 def signals_blocked(numbers: Collection[int]) -> Iterator[None]:
-    """Windows has no signal masks. `start_apart` keeps Ctrl-C from a new process."""
+    """Does nothing: Windows has no signal masks. `start_apart` shields a process from Ctrl-C."""
     yield
 
 
 def signal_main_thread(number: int) -> None:
-    """Python runs the handler in the main thread, whichever thread has raised the signal."""
+    """Raises a signal; Python runs its handler in the main thread, whichever thread raised it."""
     signal.raise_signal(number)
 
 
 def wakeup_pipe() -> tuple[int, int] | None:
-    """Here it takes only a socket."""
+    """Returns None, since `signal.set_wakeup_fd` accepts only a socket on Windows."""
     return None
 
 
 def accept_stop() -> None:
-    """Waits for an event in a thread, and then raises SIGTERM; `os.kill` would only kill."""
+    """Starts a thread that raises SIGTERM when a stop event is set; `os.kill` would only kill."""
     event = win32event.CreateEvent(None, False, False, _stop_event(os.getpid()))
 
     def wait() -> None:
@@ -269,7 +278,7 @@ def _stop_event(pid: int) -> str:
 
 
 def _send_stop(pid: int) -> bool:
-    """Raises SIGTERM in a process; returns False if that has not called `accept_stop`."""
+    """Raises SIGTERM in a process; returns False if the process has not called `accept_stop`."""
     with suppress(pywintypes.error):
         event = win32event.OpenEvent(win32event.EVENT_MODIFY_STATE, False, _stop_event(pid))
         win32event.SetEvent(event)
@@ -277,11 +286,11 @@ def _send_stop(pid: int) -> bool:
     return False
 
 
-# What users type.
+# Commands that users type.
 
 
 def own_shell() -> str:
-    """Returns that of the nearest shell above this process."""
+    """Returns "PowerShell" or "cmd", after the nearest shell among this process's ancestors."""
     with suppress(psutil.Error, OSError):
         for parent in psutil.Process().parents():
             name = parent.name().lower()
@@ -293,7 +302,7 @@ def own_shell() -> str:
 
 
 def firewall_advice(port: int) -> str:
-    """Names a command that both shells accept."""
+    """Returns how to open a TCP port, with a command that both PowerShell and cmd accept."""
     return (
         "as an administrator, run `netsh advfirewall firewall add rule name=thinwire dir=in "
         f"action=allow protocol=TCP localport={port}`"

@@ -34,7 +34,7 @@ class Library:
         return str(getattr(sys.modules.get(self.name), "__version__", "(unknown version)"))
 
     def lacks(self, what: str, effect: str) -> str:
-        """Returns the message for a missing name: what is missing, the effect, and the way out."""
+        """Returns the message for a missing name: what is missing, the effect, and the fix."""
         return (
             f"{self.name} {self.version} has no {what}, so {effect}. Upgrade thinwire, or install "
             f'a version that it was tested with: pip install "{self.name}=={self.tested}"'
@@ -45,11 +45,11 @@ class Library:
 
         Args:
             holder: the object, class or module that has it.
-            name: its name.
+            name: the attribute's name.
             purpose: completes "thinwire cannot ...".
 
         Raises:
-            ConfigError: this version does not have it.
+            ConfigError: the imported version of the library lacks the attribute.
         """
         try:
             return getattr(holder, name)
@@ -68,9 +68,9 @@ class Library:
 
 @functools.cache
 def reads(kind: type, name: str) -> bool:
-    """Returns whether a method of a class uses an attribute of that name.
+    """Returns whether any method of the class `kind` refers to an attribute called `name`.
 
-    This is the check for a name that a library looks for on objects that are not its own.
+    Use it to check for a name that a library looks up on other libraries' objects.
 
     Example:
         >>> reads(Library, "tested"), reads(Library, "untested")

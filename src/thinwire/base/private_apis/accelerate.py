@@ -1,4 +1,4 @@
-"""The private names of Accelerate that thinwire uses: what it holds, and what it has offloaded."""
+"""The private names of Accelerate that thinwire uses: prepared objects and offloaded weights."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ ACCELERATE = Library("accelerate", "1.16.0")
 
 
 def optimizers(accelerator: Any) -> list[Any]:
-    """Returns the optimizers that it has prepared."""
+    """Returns the optimizers that the Accelerator has prepared."""
     return _list(accelerator, "_optimizers", "find the Accelerator of an optimizer")
 
 
 def loaders(accelerator: Any) -> list[Any]:
-    """Returns the data loaders that it has prepared."""
+    """Returns the data loaders that the Accelerator has prepared."""
     return _list(accelerator, "_dataloaders", "check that each worker reads its own data")
 
 
 def schedulers(accelerator: Any) -> list[Any]:
-    """Returns the schedulers that it has prepared."""
+    """Returns the schedulers that the Accelerator has prepared."""
     return _list(accelerator, "_schedulers", "keep the learning rate at the run's position")
 
 
 def registered_objects(accelerator: Any) -> list[Any]:
-    """Returns its own list of the objects that are registered for checkpointing."""
+    """Returns the Accelerator's list (not a copy) of the objects registered for checkpointing."""
     return _list(accelerator, "_custom_objects", "save each rank's state in save_state")
 
 
 def check_lists(accelerator: Any) -> None:
-    """Raises a ConfigError if a list is missing: before training, and not at its first save."""
+    """Raises a ConfigError if a private list is missing, before training instead of at a save."""
     for held in (optimizers, loaders, schedulers, registered_objects):
         held(accelerator)
 
 
 def offloaded(model: Any) -> Iterator[tuple[Any, Callable[[], Any]]]:
-    """Yields each parameter that it keeps on the meta device, with a function that loads it."""
+    """Yields each parameter offloaded to the meta device, with a function that loads it."""
     for module in model.modules():
         outer = vars(module).get("_hf_hook")
         for hook in getattr(outer, "hooks", (outer,)):

@@ -15,13 +15,13 @@ SYNC_MODULE = "_sync_module_states"
 
 
 def _library() -> Library:
-    # Two packages have the same content.
+    # `lightning` and `pytorch_lightning` have the same content.
     old = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
     return Library("pytorch_lightning" if old else "lightning", "2.6.6")
 
 
 def loops_of(module: Any) -> tuple[Any, Any]:
-    """Returns the classes of the loops that fit and that evaluate, from the trainer's module."""
+    """Returns the classes of the fit loop and the evaluation loop, from the trainer's module."""
     fit, evaluation = (
         _library().need(module, name, "shard the data") for name in ("_FitLoop", "_EvaluationLoop")
     )
@@ -29,7 +29,7 @@ def loops_of(module: Any) -> tuple[Any, Any]:
 
 
 def zero_grad_of(trainer: Any) -> Callable[[int, Any], Callable[[], None] | None]:
-    """Returns what makes the function that clears gradients, for a batch's index and optimizer."""
+    """Returns Lightning's factory of `zero_grad` closures; it takes a batch index and optimizer."""
     loop = trainer.fit_loop.epoch_loop.automatic_optimization
     make: Callable[[int, Any], Any] = _library().need(loop, "_make_zero_grad_fn", "split steps")
     return make
@@ -63,7 +63,7 @@ def around_restore(trainer: Any, choose: Callable[[Any], Any]) -> None:
 
 
 def asked_for_last(trainer: Any) -> bool:
-    """Returns whether the running `fit` was given ckpt_path="last"; the trainer keeps no trace."""
+    """Returns whether the running `fit` got ckpt_path="last"; the trainer does not record it."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if frame.f_locals.get("self") is trainer and frame.f_locals.get("ckpt_path") == "last":
@@ -79,7 +79,7 @@ def batches_that_stepped(trainer: Any) -> int:
 
 
 def count_as_stepped(trainer: Any, steps: int) -> None:
-    """Adds skipped steps to that number, at which loggers draw their values."""
+    """Adds skipped steps to `batches_that_stepped`, which loggers use as their step axis."""
     trainer.fit_loop.epoch_loop._batches_that_stepped = batches_that_stepped(trainer) + steps
 
 
@@ -111,7 +111,7 @@ class Sigterm:
     """Replaces a trainer's handler of SIGTERM, and its broadcast of the signal at every step.
 
     Args:
-        trainer: one for which `can_replace_sigterm` holds.
+        trainer: a trainer for which `can_replace_sigterm` is True.
         handler: the new handler.
     """
 

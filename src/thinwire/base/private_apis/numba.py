@@ -1,7 +1,7 @@
 """The private names of Numba that thinwire uses.
 
-This module can be imported whichever of them are missing. Without those that generate code, rounds
-run in plain torch. Without those of Numba's cache, each process compiles its own kernels.
+This module can be imported even if any of them are missing. Without the code generation names,
+rounds run in plain torch. Without the cache names, each process compiles its own kernels.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ TO_CACHE = (
 )
 """The names without which compiled kernels cannot be saved or loaded."""
 REBUILD_ENVIRONMENT = "_rebuild_env"
-"""The function that a pickle of compiled code calls to get the names of its module."""
+"""The function that a pickle of compiled code calls to get the globals of its module."""
 NOT_CACHED = "each process compiles its own kernels, which takes about a minute"
 
 
 def find(path: str) -> Any:
-    """Returns what Numba has under a name such as "core.serialize:dumps", or None."""
+    """Returns the Numba object at a path such as "core.serialize:dumps", or None if missing."""
     module, _, attributes = path.partition(":")
     try:
         names = filter(None, attributes.split("."))
@@ -73,7 +73,7 @@ def cannot_compile() -> str:
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Turns an error of the compiler into one that names the way out."""
+    """Converts a Numba compiler error into a ConfigError that names the fix."""
     try:
         yield
     except numba.NumbaError as error:  # type: ignore[attr-defined, unused-ignore]
@@ -99,14 +99,14 @@ NullCache: Any = find("core.caching:NullCache") or object
 
 
 def function_behind(value: Any) -> Any:
-    """Returns the Python function of a kernel or an intrinsic; any other value as it is."""
+    """Returns the Python function of a kernel or an intrinsic; any other value is unchanged."""
     return getattr(value, "py_func", getattr(value, "_defn", value))
 
 
 @functools.cache
 def _missing_to_cache() -> str:
     def probe(typing: Any) -> None:
-        """Is never compiled."""
+        """A dummy intrinsic that is never compiled."""
 
     # Without this name a changed intrinsic would go unnoticed, and stale code would be loaded.
     found = function_behind(intrinsic(probe)) is probe  # type: ignore[no-untyped-call, unused-ignore]
@@ -142,11 +142,11 @@ def prepare_to_load(context: Any) -> None:
 
 
 def rebuilt(parts: Any, module: str, context: Any) -> Any:
-    """Returns compiled code from what its pickle holds, or None if it cannot be loaded.
+    """Rebuilds compiled code from its unpickled parts; returns None if it cannot be loaded.
 
     Args:
         parts: the content of the pickle.
-        module: the module that holds the kernel today.
+        module: the name of the module that currently defines the kernel.
         context: Numba's target context.
     """
     try:
@@ -158,12 +158,12 @@ def rebuilt(parts: Any, module: str, context: Any) -> Any:
 
 
 def environment(module: str, *parts: Any) -> Any:
-    """Returns a function's environment with this module's names; no kernel uses such names."""
+    """Rebuilds a function's environment with this module's globals, which no kernel reads."""
     try:
         return find(f"core.environment:{REBUILD_ENVIRONMENT}")(__name__, *parts)
     except TypeError as error:
         NUMBA.warn(f"{REBUILD_ENVIRONMENT} that thinwire can call ({error})", NOT_CACHED)
-        # As for code that refers to a module which is gone: the kernel is compiled again.
+        # Treated like code that refers to a missing module: the kernel is compiled again.
         raise ImportError(module) from error
 
 

@@ -30,14 +30,14 @@ TORCH = Library("torch", "2.13.0")
 COMPILED = "_orig_mod"
 """The name under which `torch.compile` holds a module."""
 WRAPPERS = (f"{COMPILED}.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
-"""What wrappers add to the names of tensors. If one is renamed, the names of a wrapped model no
-longer match those of a plain one, and loading or joining raises an error that shows both."""
+"""The prefixes that wrapper modules add to tensor names. If one is renamed, a wrapped model's names
+no longer match those of a plain model, and loading or joining raises an error that shows both."""
 
 # Tensors.
 
 
 def version_of(tensor: Tensor) -> int:
-    """Returns a count that grows each time the tensor is changed in place."""
+    """Returns the tensor's version counter, which grows with each in-place change."""
     try:
         return tensor._version
     except AttributeError as error:
@@ -45,7 +45,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def versions_of(tensors: Sequence[Tensor]) -> list[int]:
-    """Returns `version_of` each tensor."""
+    """Returns the version counter of each tensor."""
     try:
         return list(map(attrgetter("_version"), tensors))
     except AttributeError:
@@ -53,7 +53,7 @@ def versions_of(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def cpu_has_bfloat16() -> bool:
-    """Returns whether torch multiplies bfloat16 by this processor's own instructions."""
+    """Returns whether torch multiplies bfloat16 with native instructions of this CPU."""
     # Processors with AMX have these, too. If torch cannot tell, float32 is merely slower.
     is_supported = getattr(torch.cpu, "_is_avx512_bf16_supported", lambda: False)
     mkldnn: Any = torch.backends.mkldnn
@@ -61,12 +61,12 @@ def cpu_has_bfloat16() -> bool:
 
 
 def copy_each(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
-    """Copies each tensor to its place; on a CUDA device in a few launches."""
+    """Copies each tensor of `given` into its counterpart in `to`; on CUDA in a few launches."""
     _for_each("copy_", to, given)
 
 
 def subtract_each(minuends: Sequence[Tensor], given: Sequence[Tensor]) -> None:
-    """Subtracts each tensor from its counterpart, in place."""
+    """Subtracts each tensor of `given` from its counterpart in `minuends`, in place."""
     _for_each("sub_", minuends, given)
 
 
@@ -108,15 +108,15 @@ def untraced() -> Iterator[None]:
 
 
 def is_transformed(tensor: Tensor) -> bool:
-    """Returns whether `vmap` or the like has made a tensor, which must not outlive it."""
+    """Returns whether a tensor belongs to a transform such as `vmap`, and must not outlive it."""
     functorch = TORCH.need(torch._C, "_functorch", "tell a rollout from an evaluation")
     return bool(functorch.is_functorch_wrapped_tensor(tensor))
 
 
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
-        # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel takes all
-        # tensors for the first one's dtype, and writes garbage; later it takes a launch a tensor.
+        # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel assumes that all
+        # tensors have the first one's dtype, and writes garbage; later it launches once per tensor.
         if lists[0] and all(len({*map(attrgetter("dtype"), each)}) == 1 for each in lists):
             together(*map(list, lists))
             return
@@ -152,7 +152,7 @@ def import_dtensor() -> Any:
 
 
 def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence[Any]) -> Any:
-    """Returns the shape of this rank's part of a DTensor, and its offset in the whole."""
+    """Returns the shape of this rank's shard of a DTensor, and its offset in the full tensor."""
     name, purpose = f"{module_of_dtensor().__name__}._utils", "train a sharded model"
     try:
         utils = import_module(name)
@@ -166,7 +166,7 @@ def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence
 
 
 def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
-    """Returns the parameters of a module itself; none if it is still being constructed."""
+    """Returns a module's direct parameters; none if it is still being constructed."""
     if "_parameters" not in vars(module):
         TORCH.need(nn.Module(), "_parameters", "list a module's parameters")
     held: dict[str, nn.Parameter | None] = getattr(module, "_parameters", {})
@@ -174,20 +174,20 @@ def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
 
 
 def own_buffers(module: nn.Module) -> dict[str, Tensor | None]:
-    """Returns the buffers of a module itself, also tied ones and those that are None."""
+    """Returns a module's direct buffers, including tied ones and those that are None."""
     held: dict[str, Tensor | None] = TORCH.need(module, "_buffers", "list a module's buffers")
     return held
 
 
 def saved_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Returns the buffers of a module itself that its `state_dict` holds."""
+    """Returns a module's direct buffers that appear in its `state_dict`."""
     unsaved = TORCH.need(module, "_non_persistent_buffers_set", "tell which buffers to save")
     held = own_buffers(module).items()
     return {name: buffer for name, buffer in held if buffer is not None and name not in unsaved}
 
 
 def own_modules(module: nn.Module) -> dict[str, nn.Module | None]:
-    """Returns the children of a module by name, also tied ones and those that are None."""
+    """Returns a module's children by name, including tied ones and those that are None."""
     held: dict[str, nn.Module | None] = TORCH.need(module, "_modules", "list a module's children")
     return held
 
@@ -197,14 +197,14 @@ def hook_state_dict(
 ) -> None:
     """Registers hooks for a module's `state_dict` and `load_state_dict`; both get the module."""
     purpose = "make state_dict() return the global model"
-    # Those of the base class: a scripted module's own refuse, although the hooks work.
+    # Uses the base class's methods: a scripted module's overrides refuse, although the hooks work.
     TORCH.need(nn.Module, "_register_state_dict_hook", purpose)(module, after_save)
     register = TORCH.need(nn.Module, "_register_load_state_dict_pre_hook", purpose)
     register(module, before_load, with_module=True)
 
 
 def after_state_dict(module: nn.Module, hook: Callable[..., Any]) -> Any:
-    """Registers a hook that follows a module's `state_dict`, and returns its handle."""
+    """Registers a hook that runs after a module's `state_dict`, and returns its handle."""
     return TORCH.need(nn.Module, "_register_state_dict_hook", "see what is saved")(module, hook)
 
 
@@ -217,13 +217,13 @@ class BeforeCall:
     """Calls a function before each call of a module, between `start` and `stop`.
 
     A forward hook would do the same, but `torch.jit.script` refuses a module that has one, and
-    `torch.compile` traces it. This takes the place that `Module.compile` uses, which copies and
-    pickles of the module leave out.
+    `torch.compile` traces it. This class uses the attribute that `Module.compile` uses, which
+    copies and pickles of the module leave out.
 
     Args:
-        module: the module.
-        notify: gets the module that is called, and its arguments; None for them if another watched
-            module has called it. Give it to `never_compiled` first.
+        module: the module to watch.
+        notify: is called with the module and its `(args, kwargs)`, or with None for the latter if
+            another watched module made the call. Wrap it in `never_compiled` first.
     """
 
     PLACE = "_compiled_call_impl"
@@ -235,7 +235,7 @@ class BeforeCall:
         # `torch.jit.script` fails on this annotation if a module has the attribute.
         nn.Module.__annotations__.pop(self.PLACE, None)
         if may_compile():
-            # The compiler skips this frame, and compiles the module's own as usual.
+            # The compiler skips this frame, and compiles the module's own frames as usual.
             getattr(import_module(f"{COMPILER}.eval_frame"), "skip_code", id)(
                 self.__call__.__code__
             )
@@ -250,13 +250,13 @@ class BeforeCall:
             link = link._next
 
     def start(self) -> None:
-        """Begins to call the function."""
+        """Starts calling `notify` before each call of the module."""
         if self not in self._chain() and (module := self._module()) is not None:
             self._next = vars(module).get(self.PLACE)
             vars(module)[self.PLACE] = self
 
     def stop(self) -> None:
-        """Stops calling it."""
+        """Stops calling `notify`."""
         for link in self._chain():
             if link is self:
                 vars(self._module())[self.PLACE] = self._next
@@ -264,8 +264,8 @@ class BeforeCall:
                 link._next = self._next
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Calls the function, and then the module."""
-        # DataParallel's replicas have the attributes of the original, so the caller is asked.
+        """Calls `notify`, and then the module."""
+        # DataParallel's replicas share the original's attributes, so the caller's frame is checked.
         module: Any = self._module()
         if torch.compiler.is_compiling():
             return (self._next or module._call_impl)(*args, **kwargs)
@@ -290,7 +290,7 @@ class BeforeCalls:
 
     def __init__(self, watchers: Sequence[BeforeCall]) -> None:
         self._watchers = watchers
-        # Those that have their module to themselves, these modules' attributes, and the others.
+        # Watchers that are alone on their module, those modules' `__dict__`s, and other watchers.
         self._sole: list[BeforeCall] = []
         self._attributes: list[dict[str, Any]] = []
         self._others = watchers
@@ -305,7 +305,7 @@ class BeforeCalls:
             self._others = self._watchers
 
     def start(self) -> None:
-        """Starts all."""
+        """Starts all watchers."""
         self._set_sole(self._sole)
         for watcher in self._others:
             watcher.start()
@@ -316,7 +316,7 @@ class BeforeCalls:
             self._others = list(compress(self._watchers, map(not_, is_sole)))
 
     def stop(self) -> None:
-        """Stops all."""
+        """Stops all watchers."""
         self._set_sole(repeat(None))
         for watcher in self._others:
             watcher.stop()
@@ -336,7 +336,7 @@ def to_device(inputs: Any, kwargs: Any, device: torch.device) -> tuple[Any, Any]
 
 
 class _NoReducer:
-    """What Lightning calls on DDP's reducer when a module optimizes by hand."""
+    """A stub of the DDP reducer methods that Lightning calls under manual optimization."""
 
     def _rebuild_buckets(self) -> bool:
         return False
@@ -346,7 +346,7 @@ class _NoReducer:
 
 
 class WithoutReducer:
-    """What libraries read and call on DDP beyond its manual, for a wrapper that has no reducer."""
+    """Stubs of the undocumented DDP members that libraries use, for a wrapper without a reducer."""
 
     static_graph, bucket_bytes_cap = False, 25 << 20
     logger: Any = None
@@ -377,7 +377,7 @@ def rebuild_buckets(wrapper: Any) -> None:
 
 
 def divide_by_all_ranks(wrapper: Any, ended: Any) -> None:
-    """Makes DDP forget how many ranks had inputs in its last pass; `ended` is any finished work."""
+    """Makes DDP forget how many ranks had inputs in its last pass; `ended` is any finished Work."""
     if (reducer := getattr(wrapper, "reducer", None)) is not None:
         TORCH.need(reducer, "_set_forward_pass_work_handle", "handle uneven inputs")(ended, True)
 
@@ -388,7 +388,7 @@ def is_compiled_whole(wrapper: nn.Module) -> bool:
 
 
 def around_ddp_forward(context: Callable[[Any, bool], AbstractContextManager[None]]) -> None:
-    """Puts a context around what DDP does before it calls its module (True), and after (False)."""
+    """Wraps DDP's pre-forward in `context(wrapper, True)`, and its post-forward with False."""
 
     def inside(method: Callable[..., Any], before: bool) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -415,7 +415,7 @@ def ignored_by_ddp(module: nn.Module) -> Sequence[str]:
 
 
 def set_handles_scaling(optimizer: torch.optim.Optimizer, handles: bool) -> bool:
-    """Tells a `GradScaler` whether to call every step, and leave the unscaling to the optimizer.
+    """Sets whether a `GradScaler` always calls `step`, and leaves unscaling to the optimizer.
 
     Returns:
         The previous setting.
@@ -429,8 +429,8 @@ def set_handles_scaling(optimizer: torch.optim.Optimizer, handles: bool) -> bool
 
 
 def takes_scaling(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether this is a fused optimizer of torch, which reads a `GradScaler`'s findings."""
-    # Others may want the scaler as an argument, or show the flag of an optimizer inside.
+    """Returns whether this is a fused torch optimizer, which reads a `GradScaler`'s inf checks."""
+    # Other optimizers may want the scaler as an argument, or expose an inner optimizer's flag.
     of_torch = type(optimizer).__module__.startswith("torch.optim.")
     return of_torch and bool(getattr(optimizer, "_step_supports_amp_scaling", False))
 
@@ -455,7 +455,7 @@ def step_without_hooks(optimizer: torch.optim.Optimizer) -> Callable[..., Any]:
 
 
 def steppers() -> Iterator[Any]:
-    """Yields the objects in whose `step` this thread is, from the inside out."""
+    """Yields the objects whose `step` method is on this thread's stack, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if frame.f_code.co_name == "step" and frame.f_code.co_argcount:
@@ -464,7 +464,7 @@ def steppers() -> Iterator[Any]:
 
 
 def has_overflowed(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:
-    """Lets a `GradScaler` unscale an optimizer's gradients; returns whether one is not finite."""
+    """Unscales an optimizer's gradients with a `GradScaler`; returns whether any is not finite."""
     found = TORCH.need(scaler, "_found_inf_per_device", "unscale for this optimizer")
     if not found(optimizer):
         scaler.unscale_(optimizer)
@@ -482,7 +482,7 @@ def may_compile() -> bool:
 
 
 def never_compiled(function: F) -> F:
-    """Returns a function that `torch.compile` leaves alone, with all that it calls."""
+    """Wraps a function so that `torch.compile` skips it and everything that it calls."""
     disable: Callable[[F], F] = torch.compiler.disable  # type: ignore[assignment, unused-ignore]
     if may_compile():
         return disable(function)
@@ -568,7 +568,7 @@ def timeout_of(group: Any) -> Any:
 
 
 def collectives() -> int:
-    """Returns how often the default process group has been used; 0 if it does not count that."""
+    """Returns the default group's number of collectives so far; 0 if it does not count them."""
     name, world = "_get_sequence_number_for_group", dist.group.WORLD
     if world is not None and not hasattr(world, name):
         TORCH.warn(f"ProcessGroup.{name}", "thinwire cannot warn of local steps that communicate")
@@ -592,7 +592,8 @@ TELL_THEIR_END = (
     "allreduce", "broadcast", "reduce", "barrier", "gather", "scatter", "allgather",
     "_allgather_base", "all_gather_single",
 )  # fmt: skip
-"""Those whose `Work` knows when it is completed. Gloo's reduce-scatter ends only in `wait()`."""
+"""The `ProcessGroup` methods whose `Work` reports its completion without a `wait()`. Gloo's
+reduce-scatter completes only in `wait()`."""
 Waiter = Callable[[Any, str], None]
 """Waits for a collective, given its `Work` and the name of the function that the program called."""
 Watcher = Callable[[Any, str, Sequence[Any]], "Waiter | None"]
@@ -603,7 +604,7 @@ def watch_collectives(called: Watcher) -> None:
     """Makes every process group call `called(group, method's name, arguments)` before it sends.
 
     The functions of `torch.distributed` all end in these methods, under whatever name a program
-    has imported them. If `called` returns a function, that waits for a blocking collective.
+    has imported them. If `called` returns a `Waiter`, it is used to wait for a blocking collective.
     """
     _replace_sending()
     _WATCHERS.insert(0, called)
@@ -658,7 +659,7 @@ def without_collectives() -> Iterator[None]:
 
 
 class _WatchedSampler:
-    """A loader's sampler of batches, whose length and passes come from `watch_loaders`' caller."""
+    """Wraps a loader's batch sampler; the callbacks of `watch_loaders` give length and passes."""
 
     def __init__(
         self, loader: Any, source: Any, length: Callable[..., int], begin: Callable[..., Any]
@@ -697,7 +698,7 @@ class _Selected(list[Any]):
 
 
 def around_new_workers(context: Callable[[], AbstractContextManager[None]]) -> None:
-    """Starts each loader's worker in a context, unless the worker is forked.
+    """Wraps the start of each data loader worker in a context, unless the worker is forked.
 
     Such a worker imports the script before torch can tell that it is a worker. This patches the
     start of all processes, since torchdata's loaders have an iterator of their own.
@@ -736,12 +737,12 @@ def has_persistent_workers(loader: object) -> bool:
 
 
 def end_persistent_workers(loader: Any) -> None:
-    """Lets a loader's next pass begin like its first."""
+    """Drops a loader's persistent workers, so that its next pass begins like its first."""
     loader._iterator = None
 
 
 def cut_streams() -> None:
-    """Lets each pass of `watch_loaders` over a stream select samples, by its `selection`."""
+    """Lets each `watch_loaders` pass over an `IterableDataset` pick samples by its `selection`."""
     loaders: Any = torch.utils.data.dataloader
     iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "split a stream")
     next_index = TORCH.need(iterator, "_next_index", "split a stream")
@@ -772,7 +773,7 @@ def cut_streams() -> None:
 
 
 def saved_in(node: Any, name: str) -> Any:
-    """Returns what a node of an autograd graph has saved under a name; None if it has not."""
+    """Returns an autograd node's `_saved_<name>` value; None if it is missing or was freed."""
     try:
         return getattr(node, f"_saved_{name}", None)
     except RuntimeError:  # An earlier backward pass has freed it.
@@ -804,7 +805,7 @@ def has_compiled() -> bool:
 
 
 def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) -> None:
-    """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
+    """Patches `DataLoader`, and subclasses with their own iterators, to intercept their data.
 
     Args:
         length: like `MachineData.length`, for loaders with a sampler.
@@ -860,8 +861,8 @@ def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) ->
     """Makes the iterator of each `DataLoader` load its batches by `fetch(count, load_next)`.
 
     Args:
-        new_count: returns the count of a new pass, given its length or 0.
-        fetch: returns the batch.
+        new_count: returns the counter of a new pass, given the pass's length, or 0 if unknown.
+        fetch: returns the next batch, given the counter and a function that loads it.
     """
     iterator = TORCH.need(torch.utils.data.dataloader, "_BaseDataLoaderIter", "find epochs")
     take = iterator.__next__
@@ -884,7 +885,7 @@ def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) ->
 
 
 STATE_METADATA = "_metadata"
-"""The attribute in which a module's state has the versions of its layers."""
+"""The attribute in which a state dict holds the versions of its modules."""
 
 
 def sparse_parts(tensor: Tensor) -> list[Tensor]:
@@ -905,12 +906,12 @@ def device_for_objects(group: Any) -> torch.device:
 
 
 def cloned(batch: Any) -> Any:
-    """Returns a batch with copies of its tensors."""
+    """Returns a copy of a batch in which all tensors are cloned."""
     return import_module("torch.utils._pytree").tree_map_only(Tensor, Tensor.clone, batch)
 
 
 def is_restoring_loader() -> bool:
-    """Returns whether torchdata is reading a `StatefulDataLoader` up to its saved place."""
+    """Returns whether torchdata is fast-forwarding a `StatefulDataLoader` to its saved position."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         is_torchdatas = frame.f_globals.get("__name__", "").startswith("torchdata.")
@@ -924,7 +925,7 @@ _DESTROYING = threading.Event()
 
 
 def is_running(group: Any) -> bool:
-    """Returns whether a group's engine still works: torch stops it ahead of `before_destroy`."""
+    """Returns whether a group's backend still works: torch stops it ahead of `before_destroy`."""
     return is_known(group) and not _DESTROYING.is_set()
 
 
@@ -953,8 +954,8 @@ def before_destroy(call: Callable[[], None]) -> None:
 def save_duplicates_of_one_rank() -> None:
     """Makes `torch.distributed.checkpoint` take all duplicates from the lowest rank, if imported.
 
-    It takes each tensor that several ranks have from any of them. But workers have moments of their
-    own, and one's first moment over another's second can be a step of any length.
+    By default it takes each replicated tensor from any rank. But each worker has its own optimizer
+    state, and one worker's first moment divided by another's second can give a step of any size.
     """
     planner = sys.modules.get("torch.distributed.checkpoint.default_planner")
     if planner is None:
@@ -990,12 +991,12 @@ def make_group(ranks: Sequence[int], name: str, like: Any) -> Any:
     """Returns a new process group that torch knows; only its own ranks call this.
 
     `new_group` names a group by how many others a rank has made, which differs between ranks once
-    the program has a subgroup. And beside `device_id=` it needs all ranks, to split NCCL's group.
+    the program has a subgroup. And with `device_id=` it needs all ranks, to split NCCL's group.
 
     Args:
-        ranks: its global ranks, in its own order.
-        name: the same on all of them.
-        like: the group whose engine and timeout it gets.
+        ranks: the global ranks of the new group, in group order.
+        name: the group's name, which must be the same on all these ranks.
+        like: the group whose backend and timeout are copied.
     """
     c10d, world, purpose = dist.distributed_c10d, dist.group.WORLD, "make the group of a site"
     make = TORCH.need(c10d, "_new_process_group_helper", purpose)
