@@ -1,9 +1,9 @@
 """The conventions of all kernels: constants, compound arguments, and checks.
 
-All tables give the same sums, the same bytes, and the same problems with invalid bytes. They share
-the checks, too: Numba checks no bounds, so layouts are checked here. A check costs at most one pass
-over the groups or the indices, never one over a gradient. The checks use NumPy, whose operations on
-a few hundred numbers start several times faster than torch's.
+All kernel implementations give the same sums, the same bytes, and the same errors for invalid
+bytes. They share the checks, too: Numba checks no bounds, so layouts are checked here. A check
+costs at most one pass over the groups or the indices, never one over a gradient. The checks use
+NumPy, whose operations on a few hundred numbers start several times faster than torch's.
 """
 
 from __future__ import annotations
@@ -26,45 +26,45 @@ PARAM_DTYPES = torch.float32, torch.bfloat16, torch.float16
 """Dtypes of parameters that kernels read in place."""
 MASK32 = 0xFFFFFFFF
 ENTRIES = 1 << 32
-"""The most entries of a vector in one call: random words exist for no more places."""
+"""The maximum length of a vector in one call: random words exist for no more positions."""
 MAGNITUDE = 0x7FFFFFFF
 """The bits of a float32 below its sign; as integers they have the order of the magnitudes."""
 LANES = 64
-"""How many sums run side by side, each over every 64th entry."""
+"""The number of sums that run side by side, each over every 64th element."""
 CHUNK = 1 << 16
-"""Entries that are summed separately, so that chunks may be summed at the same time."""
+"""The number of elements that are summed separately, so that chunks can be summed in parallel."""
 BLOCK = 4096
-"""Codes that are packed together."""
+"""The number of codes that are packed together."""
 PAIR = 64
-"""Of every 128 entries, the first 64 share their random words with the last 64."""
+"""Of every 128 elements, the first 64 share their random words with the last 64."""
 
 MIX = (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9)
-"""Odd numbers by which an entry's bits and place are spread over 64 bits."""
+"""Odd multipliers that spread an element's bits and position over 64 bits."""
 
 HELD = (64, 256, 1024, 4096, 8192)
-"""A program on a device selects from a short group in one step, with room for so many entries. Each
-size is compiled, and tested by the self-check; longer groups take other kernels."""
+"""The capacities, in elements, with which a GPU program selects from a short group in one step.
+Each size is compiled, and tested by the self-check; longer groups use other kernels."""
 LLOYD_ROUNDS = 12
-"""The most rounds in which Lloyd's iteration looks for the threshold between two levels."""
+"""The maximum number of Lloyd iterations that search for the threshold between two levels."""
 LLOYD_STILL = 2.0**-10
 """The iteration ends when the threshold moves by no more than this fraction of itself."""
 
 ALL_OR_NONE, BITMAP, FIXED, RICE, RICE_PIECES = range(5)
-"""The codes of a domain's positions."""
+"""The encodings of the positions in a domain, which is a run of groups that are coded together."""
 PIECE = 1 << 11
-"""Gaps in a piece of a longer stream; pieces are coded separately, to be read at the same time."""
+"""The number of gaps per piece of a long stream; pieces are coded separately for parallel reads."""
 LONG_PIECE = 1 << 16
-"""The same in streams of the code `RICE`, as senders of frame version 3 wrote them."""
+"""The number of gaps per piece in long `RICE` streams, as senders of frame version 3 wrote them."""
 
 AS_PACKED, AS_ENTROPY = range(2)
-"""The forms of a message's codes."""
+"""The forms of a message's codes: bit-packed or entropy-coded."""
 STATE = 1 << 24
-"""A state of the entropy coder before its first code; it stays below 2**16 times that."""
+"""The entropy coder's state before its first code; the state stays below 2**16 times this value."""
 STATE_BYTES = 5
 SEGMENT = 1 << 20
-"""Codes that are entropy-coded separately, so that segments may be coded at the same time."""
+"""The number of codes that are entropy-coded separately, so that segments can run in parallel."""
 
-# One row for each reason to refuse a stream; all kernels return its place in this list.
+# One row for each reason to refuse a stream; all kernels return the reason's index in this list.
 PROBLEMS = (
     "",
     "index stream ends early",
@@ -116,12 +116,12 @@ PROBLEMS = (
 
 
 def explain(status: int, first: int, second: int) -> str:
-    """Returns in words why a stream was refused, or "" if it was not.
+    """Returns a message that says why a stream was refused, or "" if it was not.
 
     Args:
-        status: place in `PROBLEMS`.
-        first: first number of the sentence.
-        second: second number of the sentence.
+        status: an index into `PROBLEMS`.
+        first: the first number to put into the message.
+        second: the second number to put into the message.
 
     Examples:
         >>> explain(OUTSIDE, 900, 784)
@@ -136,7 +136,7 @@ class PendingUpdate:
 
     Args:
         anchor: (d,) float32.
-        params: d entries in all, laid end to end: float32, bfloat16 or float16. In the last two,
+        params: d elements in all, concatenated: float32, bfloat16 or float16. In the last two,
             params began as the anchor rounded to their dtype, and that rounding is no part of u.
         residual: (d,) float32, or None if there is none.
         decay: the factor of the residual.
@@ -153,14 +153,14 @@ class PendingUpdate:
 
 @dataclass(frozen=True, eq=False)
 class Entries:
-    """The values that an update has for n entries of a vector, and their places.
+    """The values of an update within a range of n elements of a vector, and their positions.
 
     Args:
-        values: (k,) float32, contiguous. Without index and mask there is one for every entry.
+        values: (k,) float32, contiguous. Without index and mask there is one for every element.
         index: (k,) int64, contiguous, ascending from `first` to less than first + n.
         mask: (mask_bytes(first + n) or more,) uint8, a bit for each position, lowest first; k of
             the n bits from `first` on are set.
-        first: the position of the first of the n entries, as index and mask count.
+        first: the position of the first of the n elements, as index and mask count it.
     """
 
     values: Tensor
@@ -170,7 +170,7 @@ class Entries:
 
 
 def mask_bytes(n: int) -> int:
-    """Returns the bytes of a mask for n entries: whole words, and one more that kernels may read.
+    """Returns the bytes of a mask for n elements: whole words, and one more that kernels may read.
 
     Example:
         >>> mask_bytes(64), mask_bytes(65)
@@ -181,20 +181,20 @@ def mask_bytes(n: int) -> int:
 
 @dataclass(frozen=True, eq=False)
 class MarkedVector:
-    """A vector x with a limit for each group, and a mark on every entry that may reach it.
+    """A vector x with a limit for each group, and a mark on every element that may reach it.
 
-    Every entry whose magnitude reaches the limit is marked; a marked entry need not reach it. So
-    the largest entries of a group are among the marked ones, as long as enough of these reach the
-    limit. Code that changes x must mark the changed entries, or call `forget`.
+    Every element whose magnitude reaches the limit is marked; a marked element need not reach it.
+    So the largest elements of a group are among the marked ones, as long as enough of these reach
+    the limit. Code that changes x must mark the changed elements, or call `forget`.
 
     Args:
         x: (d,) float32.
-        starts: (G + 1,) int64, the groups.
+        starts: (G + 1,) int64, the group boundaries.
         limits: (G,) float32; infinite if unknown.
-        marks: uint8, one bit for each entry, lowest first, padded to whole words of 64 bits.
+        marks: uint8, one bit for each element, lowest first, padded to whole words of 64 bits.
 
     Raises:
-        ValueError: they do not fit together.
+        ValueError: the sizes of the arguments do not match.
     """
 
     x: Tensor
@@ -237,7 +237,7 @@ class BodyShape:
         counts: (G,) int64.
         starts: (G + 1,) int64, at most 2**31.
         domains: (S + 1,) int64, as in `encode_index`.
-        index_bytes: the most bytes of an index section, from `index_bytes_bound`.
+        index_bytes: the maximum size of an index section, from `index_bytes_bound`.
         units: (c, 2) float64: the c scales of a block, times this, give the value of its code 0 and
             the distance between its codes.
         width: bits per code, 1..16.
@@ -245,7 +245,7 @@ class BodyShape:
         blocks: (B + 1,) int64, where blocks of codes start.
 
     Raises:
-        ValueError: they do not fit together.
+        ValueError: the arguments are inconsistent.
     """
 
     counts: Tensor
@@ -276,27 +276,27 @@ class BodyShape:
 
     @cached_property
     def d(self) -> int:
-        """Entries of the vector."""
+        """The number of elements of the vector."""
         return int(self.starts.numpy()[-1])
 
     @cached_property
     def n(self) -> int:
-        """Entries that a body holds."""
+        """The number of elements that a body holds."""
         return int(self.counts.sum())
 
     @cached_property
     def scale_bytes(self) -> int:
-        """Bytes of the scales."""
+        """The size of the scales in bytes."""
         return 4 * len(self.units) * (self.blocks.numel() - 1)
 
     @cached_property
     def code_bytes(self) -> int:
-        """Bytes of the packed codes."""
+        """The size of the packed codes in bytes."""
         return packed_bytes(self.n, self.width)
 
 
 def check_bodies(data: Tensor, ends: Tensor) -> None:
-    """Raises ValueError unless bodies fill the data.
+    """Raises ValueError unless the bodies that end at `ends` exactly fill `data`.
 
     Args:
         data: uint8.
@@ -343,8 +343,8 @@ By = TypeVar("By", int, torch.Tensor)
 def _once(check: Callable[[torch.Tensor, By], None]) -> Callable[[torch.Tensor, By], None]:
     """Skips a check for tensors that have passed it and that torch has not changed since.
 
-    A run cuts its vectors in the same way in every round, and each round checks the cuts a dozen
-    times. Changes made through NumPy are not noticed.
+    A run splits its vectors in the same way in every round, and each round checks the boundaries a
+    dozen times. Changes made through NumPy are not noticed.
     """
     name = f"passed_{check.__name__}"
 
@@ -375,11 +375,11 @@ def check_kind(kind: str) -> None:
 
 @_once
 def check_starts(starts: torch.Tensor, n: int) -> None:
-    """Raises ValueError unless `starts` cuts a vector of n entries into groups.
+    """Raises ValueError unless `starts` splits a vector of n elements into groups.
 
     Args:
         starts: (G + 1,) int64.
-        n: entries of the vector, at most `ENTRIES`.
+        n: the length of the vector, at most `ENTRIES`.
     """
     if starts.dtype != torch.int64 or starts.dim() != 1 or starts.numel() == 0:
         raise ValueError("starts must be a non-empty int64 vector")
@@ -410,7 +410,7 @@ def check_typed(v: torch.Tensor, dtype: torch.dtype) -> None:
 
 @_once
 def check_counts(counts: torch.Tensor, starts: torch.Tensor) -> None:
-    """Raises ValueError unless every group has between 0 and all of its entries counted.
+    """Raises ValueError unless every count is between 0 and the length of its group.
 
     Args:
         counts: (G,) int64.
@@ -439,7 +439,7 @@ def check_domains(domains: torch.Tensor | None, starts: torch.Tensor) -> None:
     """Raises ValueError unless every domain is made of whole groups.
 
     Args:
-        domains: (S + 1,) int64, or None where each group is one.
+        domains: (S + 1,) int64, or None if each group is a domain of its own.
         starts: (G + 1,) int64.
     """
     if domains is not None:
@@ -466,7 +466,7 @@ def check_rotation(starts: torch.Tensor, out_starts: torch.Tensor, n: int, inver
     Args:
         starts: (G + 1,) int64.
         out_starts: (G + 1,) int64.
-        n: entries of the input, laid out by `out_starts` when `inverse` and else by `starts`.
+        n: the input's length, laid out by `out_starts` when `inverse` and else by `starts`.
         inverse: which of the two layouts the input has.
     """
     check_starts(starts, int(starts[-1]) if inverse else n)
@@ -531,7 +531,7 @@ def check_coded(
 def check_books(
     packed: torch.Tensor, width: int, starts: torch.Tensor, books: torch.Tensor
 ) -> None:
-    """Raises ValueError unless these are packed codes with a float32 book for each group."""
+    """Raises ValueError unless these are packed codes with a float32 codebook for each group."""
     n = int(starts.numpy()[-1]) if starts.numel() else 0
     check_starts(starts, n)
     check_packed(packed, n, width)
@@ -558,7 +558,7 @@ def check_unsigned_levels(levels: int) -> None:
 
 
 def check_per_group(starts: torch.Tensor, *values: torch.Tensor) -> None:
-    """Raises ValueError unless each vector has one entry per group.
+    """Raises ValueError unless each vector has one element per group.
 
     Args:
         starts: (G + 1,) int64.
@@ -585,11 +585,11 @@ def check_pending(pending: PendingUpdate) -> None:
 
 
 def check_entries(update: Entries, n: int) -> None:
-    """Raises unless these are values for some of n entries.
+    """Raises an error unless `update` is a valid update of a range of n elements.
 
     Raises:
         ValueError: dtypes or lengths do not fit.
-        IndexError: the first or last index on the host lies outside the n entries.
+        IndexError: the first or last index on the host lies outside the n elements.
     """
     values, index, mask = update.values, update.index, update.mask
     check_plain((values,))

@@ -1,4 +1,4 @@
-"""The constants and the layout of a gradient's body, which all tables of kernels share.
+"""The constants and the layout of a gradient's body, which all kernel implementations share.
 
 `thinwire/algorithm/serialization/FORMAT.md` describes the body, and `reference/gradients.py`
 defines its arithmetic. Magnitudes are compared as the integers that hold their float32 bits: these
@@ -15,18 +15,19 @@ from torch import Tensor
 BITS = (16, 8, 4, 2)
 """The widths of a code."""
 BLOCK = 128
-"""Entries that share two scales."""
+"""The number of elements that share two scales."""
 SCALE_BYTES = 4
-"""Bytes of a block's two scales."""
+"""The size in bytes of a block's two scales."""
 
 OCTAVE = 1 << 23
-"""What the bits of a float32 gain when it is doubled."""
+"""The amount by which a float32's bits, read as an integer, grow when the value is doubled."""
 ONE = 127 * OCTAVE
 """The bits of 1.0."""
 NEAR = 2 * OCTAVE
-"""The major class has the entries whose sizes are less than so far below their block's largest."""
+"""A block's major class holds the elements whose sizes are less than this below the largest."""
 FAR = 6 * OCTAVE
-"""The same in a block with a size that is this far below. Lower sizes get no lower weights."""
+"""Replaces `NEAR` in a block that has a size at least this far below its largest. Sizes that are
+still lower get no lower weights."""
 TINY = ONE - 80 * OCTAVE
 """Smaller magnitudes count as 0. So no result depends on subnormal numbers, which are slow, and
 which a process may have told its processor to flush."""
@@ -38,23 +39,23 @@ LEAST_SCALE = (ONE - 96 * OCTAVE) >> 16
 MOST_SCALE = HUGE >> 16
 """The largest valid scale."""
 OVERFLOW = 0x7FC0
-"""The scale of entries among which one has overflowed: a NaN in bfloat16."""
+"""The scale of a class in which an element has overflowed: a NaN in bfloat16."""
 
 KNEE = 4
-"""Four bits: the levels are 1 apart up to here, and then 2, since most entries are small."""
+"""4-bit levels are 1 apart up to this level, and then 2 apart, since most elements are small."""
 LARGE_LEVEL = 16
 """The larger of the two levels of 2-bit codes. A scale's four lowest bits hold the smaller."""
 SPLIT = 1.2
-"""Two bits: magnitudes above this multiple of their mean take the larger level."""
+"""With 2-bit codes, magnitudes above this multiple of their mean take the larger level."""
 SPLIT_WITH_ZEROS = 0.75
-"""The same if the smaller level is 0. Both are the best thresholds for normal numbers."""
+"""Replaces `SPLIT` if the smaller level is 0. Both are optimal for normally distributed values."""
 HIGHEST_SPLIT = 32000.0
 """A threshold stays below the largest 16-bit code of its class, which is at least 32511."""
 
 RATE = 1 / 64
 """The weight of a step's gradient in the sizes."""
 FIRST_WEIGHT = 8.0
-"""An entry's first gradient counts up to so many times, but as no more than its block's largest."""
+"""An element's first gradient gets up to this weight, capped at its block's largest magnitude."""
 
 Vectors = tuple[Tensor, Tensor, Tensor]
 """A gradient, its residual and its sizes: each (n,) float32, contiguous, on one device."""
@@ -76,10 +77,10 @@ def body_bytes(entries: int, bits: int) -> int:
 
 
 def top_level(bits: int) -> float:
-    """Returns how many scales the largest entry of a class measures.
+    """Returns the magnitude of a class's largest element, in units of the class's scale.
 
-    Four bits round it down to 10: that takes from Adam's second moment about what the rounding of
-    the others adds. Two bits are made from the codes of 16.
+    4-bit codes round it down to 10: that takes from Adam's second moment about what the rounding of
+    the other elements adds. 2-bit codes are derived from 16-bit codes.
     """
     return {16: 32767, 8: 127, 4: 10.99, 2: 32767}[bits]
 
@@ -107,7 +108,7 @@ def sections_of(body: Tensor, bits: int, blocks: range | None = None) -> tuple[T
 
 
 def check_layout(vectors: Sequence[Tensor], bodies: Sequence[Tensor], bits: int) -> None:
-    """Raises a ValueError unless a kernel can read these without leaving their memory."""
+    """Raises a ValueError unless a kernel can read these vectors and bodies within their bounds."""
     if bits not in BITS:
         raise ValueError(f"bits is {bits!r}: choose from {BITS}")
     entries = vectors[0].numel()

@@ -4,7 +4,7 @@ Numba widens uint32 arithmetic to 64 bits, so every step is wrapped in `np.uint3
 off throughout, because contracted multiply-adds would change the bits. Nothing here checks
 bounds on its own: the wrappers check the layout, and the decoders check every byte they read.
 
-`warm` compiles each kernel, or loads what was compiled. That takes a core a minute on a cold cache,
+`warm` compiles each kernel, or loads it from disk. That takes one core a minute on a cold cache,
 so a second process compiles half of them. Programs that train do not wait for it: see
 `thinwire.kernels.meanwhile`.
 """
@@ -73,10 +73,10 @@ _KEY = (1, 2)
 
 
 def warm() -> None:
-    """Compiles every kernel, or loads it from disk, before anything has to be fast.
+    """Compiles every kernel, or loads it from disk, ahead of any time-critical call.
 
     Processes that start together on a cold cache take turns, so one compiles and the others load.
-    If no folder can be written, each compiles its own.
+    If no folder can be written, each process compiles its own kernels.
 
     Raises:
         ConfigError: this version of Numba fails to compile a kernel.
@@ -86,12 +86,12 @@ def warm() -> None:
     folder = writable(HOME)
     with explained(), contextlib.nullcontext() if folder is None else _in_turn(folder):
         compile_all()
-    # Also if none could be saved on disk.
+    # This holds even if no kernel could be saved on disk.
     readiness.all_loaded()
 
 
 def compile_all() -> None:
-    """Does what `warm` does, for a caller that has locked the folder."""
+    """Compiles or loads every kernel, like `warm`, for a caller that holds the folder's lock."""
     kept = writable(HOME) is not None
     cold = kept and 2 * on_disk() < len(KERNELS)
     with _compiling(), _beside() if cold else contextlib.nullcontext():
@@ -120,7 +120,7 @@ def take_turn(folder: Path, wait: bool = True) -> int:
         wait: whether to wait while another process of this user and machine compiles into it.
 
     Returns:
-        An open file. The turn lasts until every process that has it open has closed it.
+        A file descriptor. The lock is held until every process that has it open has closed it.
 
     Raises:
         BlockingIOError: another process compiles, and the caller does not wait.
@@ -158,10 +158,10 @@ def _compiling() -> Iterator[None]:
 def _beside() -> Iterator[None]:
     """Makes a second process compile the other half during the body of a `with` statement.
 
-    It prints its own errors. This process compiles what the other has not, which is everything if
-    none can be started.
+    The second process prints its own errors. This process compiles whatever the second one has not,
+    which is everything if none can be started.
     """
-    # Not a fork, since the program may have threads; apart, so that Ctrl-C spares it.
+    # Not a fork, since the program may have threads; detached, so that Ctrl-C does not reach it.
     prelude = "import sys; sys.path[:] = sys.argv[1:]; from thinwire.kernels import cpu; "
     command = [sys.executable or "", "-c", f"{prelude}cpu.compile_others()", *sys.path]
     try:

@@ -3,7 +3,7 @@
 Numba's own cache keeps an index beside the code. If two hosts change it at the same time, two
 entries may name one file, and Numba reads only folders that it may write. Here no file depends on
 another. Its name is derived from the kernel's code (see `made_of`), the types and the processor; a
-checksum shows whether it is whole; and it appears in one step. So any number of hosts may start
+checksum shows whether it is complete; and it appears atomically. So any number of hosts may start
 from one disk without a lock, and everybody who may read an installation uses the kernels that its
 owner has compiled. A kernel is compiled again when it changes, not when another one does, nor when
 it moves to another file.
@@ -45,7 +45,7 @@ from thinwire.base.warning import warn_once
 # This part of Numba has no type annotations.
 _CONFIG: Any = numba.config
 _CHECK = 32
-"""Bytes of the checksum that a file begins with."""
+"""The size in bytes of the checksum at the start of a cache file."""
 HOME = Path(__file__).parents[1]
 """The folder of `thinwire.kernels`; compiled kernels are in its `__pycache__` if possible."""
 
@@ -99,7 +99,7 @@ class KernelCache(NullCache):  # type: ignore[misc, unused-ignore]
 
     @functools.cached_property
     def name(self) -> str:
-        """The start of the names of all its files."""
+        """The common prefix of the names of this kernel's cache files."""
         # Hosts of several kinds may share a disk: each finds the code for its own processor.
         made = f"{_compiler()} {self._options} {made_of(self._function)}"
         digest = hashlib.sha256(made.encode()).hexdigest()[:16]
@@ -154,7 +154,7 @@ _TEMPORARY: list[Path] = []
 
 
 def add_temporary(folder: Path) -> None:
-    """Adds a folder for compiled kernels, for a process that can write to no other.
+    """Adds a fallback folder for compiled kernels, for a process that cannot write to the others.
 
     Args:
         folder: a folder that nobody else may write to, since the code in it is run.
@@ -224,12 +224,12 @@ def keep(home: Path, name: str, data: bytes) -> None:
 
 
 def _write(file: Path, data: bytes) -> None:
-    """Writes a file that other users may read; it gets its name only when it is whole."""
+    """Atomically writes a file that other users may read."""
     handle, part = tempfile.mkstemp(dir=file.parent, prefix=file.name, suffix=".part")
     try:
         with open(handle, "wb") as written:
             written.write(data)
-        with contextlib.suppress(OSError):  # Some disks have no such rights.
+        with contextlib.suppress(OSError):  # Some disks have no file modes.
             Path(part).chmod(0o644)
         native.replace(Path(part), file)
     except BaseException:
@@ -276,7 +276,7 @@ def _described(function: FunctionType) -> tuple[str, tuple[FunctionType, ...]]:
 
 
 def _codes(code: CodeType) -> Iterator[CodeType]:
-    """Yields a function's code and that of the functions defined in it."""
+    """Yields a code object and, recursively, the code objects of the functions defined in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

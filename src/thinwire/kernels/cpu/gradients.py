@@ -1,7 +1,7 @@
 """The gradient codec in Numba: one pass over the vectors, block by block.
 
 With AVX2 a block would fill all registers. So loops take a part of it at a time, and keep what a
-later loop needs in the first cache.
+later loop needs in the L1 cache.
 """
 
 from __future__ import annotations
@@ -61,19 +61,20 @@ from thinwire.kernels.gradient_format import (
 
 _MAGNITUDE = conventions.MAGNITUDE
 _ROUNDER = np.float32(1.5 * 2**23)
-"""Adding it rounds to the nearest integer, which then stands in the sum's lowest bits."""
+"""Adding this constant rounds to the nearest integer, which is then in the sum's lowest bits."""
 _ROUNDER_BITS = int(_ROUNDER.view(np.int32))
 _PART = 16
-"""Entries that a loop takes at a time."""
+"""The number of elements that a loop processes at a time."""
 _PART_BYTES = 2 * _PART
 _HALF = BLOCK // 2
 _QUARTER = BLOCK // 4
 _TILE = 8 * BLOCK
-"""Entries that each loop of the encoder does in a row, so that none waits for a block's scales."""
+"""The elements that each encoder loop processes in a row, so none waits for a block's scales."""
 _AHEAD = 4 * _TILE
-"""Bytes by which reads are announced: the processor alone reads ahead only while a loop reads."""
+"""The prefetch distance in bytes: the CPU prefetches by itself only while a loop is reading."""
 _LEAST, _LARGEST, _MAJOR, _MINOR = range(4)
-"""What is noted of a block: see `_classes`; and of each class its largest entry, then its word."""
+"""The columns of a block's row in `notes`: the two sizes from `_classes`, and for each class its
+largest element, which is later replaced by the class's scale word."""
 
 
 @inlined
@@ -103,7 +104,7 @@ def _between(x: Number, lower: Number, upper: Number) -> Number:
 
 @inlined
 def _classes(keys: Number) -> tuple[Number, Number]:
-    """Returns the least size of a block's major class, and its largest size, as bits."""
+    """Returns the smallest size of a block's major class, and the largest size, as float32 bits."""
     largest = max_of(keys)
     is_close = largest - min_of(keys) < FAR
     return largest - (NEAR if is_close else FAR) + 1, largest
@@ -111,7 +112,7 @@ def _classes(keys: Number) -> tuple[Number, Number]:
 
 @inlined
 def _by_class(keys: Number, least: Number, major: Number, minor: Number) -> Number:
-    """Returns one of two integers for each entry."""
+    """Returns `minor` for each element whose key is below `least`, and `major` for the others."""
     return if_below(keys, least, (keys & 0) + minor, major)
 
 
@@ -162,7 +163,7 @@ def _two_level_word(word: Number, tally: Number, of_large: Number, has_zeros: Nu
 
 @kernel
 def _two_levels(codes: Array, keys: Array, notes: Array, blocks: Number) -> None:
-    """Turns a tile's 16-bit codes into 2-bit codes, and changes the words in its notes."""
+    """Turns a tile's 16-bit codes into 2-bit codes, and updates the scale words in `notes`."""
     zeros = full(_PART, np.int32(0))
     for block in range(blocks):
         least = notes[block, _LEAST]
@@ -293,7 +294,7 @@ def _apply_blocks(
 ) -> None:  # fmt: skip
     """Applies the bodies' blocks from `first` on to vectors of whole blocks.
 
-    Entries from `entries` on only fill the last block, and count as 0 whatever their codes are.
+    Elements from `entries` on only pad the last block, and count as 0 whatever their codes are.
     """
     keys = sizes.view(np.int32)
     weights, total = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
@@ -356,7 +357,7 @@ def _apply_blocks(
 
 
 def _last_block(vectors: Sequence[Array], start: int) -> Array:
-    """Returns a row for each vector: its entries from `start` on, and then zeros."""
+    """Returns a row for each vector: its elements from `start` on, padded with zeros to a block."""
     rows = np.zeros((len(vectors), BLOCK), np.float32)
     for row, vector in zip(rows, vectors, strict=True):
         row[: vector.size - start] = vector[start:]

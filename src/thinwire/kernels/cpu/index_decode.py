@@ -1,4 +1,4 @@
-"""The decoder of `thinwire.kernels.reference`'s index codec in Numba: same results, same problems.
+"""The Numba decoder of the index codec in `thinwire.kernels.reference`: same results and errors.
 
 First come functions for one bitmap, group of fixed width or Golomb-Rice stream, then those for
 domains and for whole sections. Most return a status with its two numbers, and the bit after what
@@ -6,8 +6,8 @@ they have read. Nothing here checks bounds on its own: the functions read 64-bit
 zeros, and check that a bit is there before they use it.
 
 Several threads read the pieces of long streams, two at a time each, as if every piece were the
-first of its domain; the position before a piece is added later. If anything is wrong, all is read
-again in order, so that the problem returned is that of the first wrong bit.
+first of its domain; the position before a piece is added later. If anything is wrong, everything is
+read again in order, so that the error returned is the one at the first wrong bit.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _PADDING = conventions.PADDING
 _PIECE_LEFT = conventions.PIECE_LEFT
 
 _HELD = 57
-"""From any bit on, the 64-bit word at its byte holds at least so many bits."""
+"""The minimum number of bits that a 64-bit load at a bit's byte yields, from that bit on."""
 
 _U64 = np.uint64
 _TOP = np.uint64(1 << 63)
@@ -99,7 +99,7 @@ def read_fixed(words: Array, at: Number, length: Number, out: Array) -> Number:
 
 @inlined
 def _two(base: Number, at: Number, p: Number, b: Number, mask: Number) -> Number:
-    """Reads two positions from the word at a bit.
+    """Reads two Golomb-Rice-coded positions from the 64-bit word at bit `at`.
 
     Returns the first, the second, how many ones came before them, and the bit after. With too many
     ones the word does not hold both, and the positions are wrong.
@@ -122,7 +122,7 @@ def _read_short(
 ) -> Number:
     """Reads positions as long as one word holds the next two and nothing is wrong.
 
-    Returns how many, the last, and the bit after them.
+    Returns the number of positions read, the last position, and the bit after them.
     """
     base, b, mask = words.ctypes.data, _U64(b), (_U64(1) << _U64(b)) - _U64(1)
     most = _HELD - 2 - 2 * np.int64(b)
@@ -146,7 +146,8 @@ def read_both(
     A processor knows where a position ends only after it has read it. Instead of waiting, it reads
     the other stream.
 
-    Returns how many; `at` and `before` are then the bits after them and the last of each.
+    Returns the number read per stream. `at` then holds each stream's next bit, and `before` its
+    last position.
     """
     x, y = one.ctypes.data, other.ctypes.data
     b_x, b_y = _U64(b[0]), _U64(b[1])
@@ -170,7 +171,7 @@ def read_both(
 def read_rice(
     words: Array, at: Number, end: Number, length: Number, b: Number, before: Number, out: Array
 ) -> Number:
-    """Reads positions in a domain, the first of them counted from the one before."""
+    """Reads Golomb-Rice-coded positions in a domain; the first gap is counted from `before`."""
     p = np.int64(before)
     mask = (_U64(1) << _U64(b)) - _U64(1)
     most = length >> b
@@ -249,7 +250,7 @@ def add(index: Array, base: Number) -> None:
 
 @kernel
 def outside(index: Array, low: Number, high: Number) -> Number:
-    """Returns the place of the first of some ascending indices that is not in a group, or -1."""
+    """Returns the offset of the first of the ascending indices outside [low, high), or -1."""
     if index.size and (index[0] < low or index[-1] >= high):
         for j in range(index.size):
             if not low <= index[j] < high:
@@ -262,9 +263,9 @@ def _read_long(
     words: Array, at: Number, end: Number, length: Number, b: Number, s: Number, first: Number,
     defer: Number, pieces: Array, size: Number, room: Array,
 ) -> Number:  # fmt: skip
-    """Reads a Golomb-Rice stream in pieces of `size`, in order; with `defer` it only notes them.
+    """Reads a Golomb-Rice stream in pieces of `size`, in order; `defer` only records the pieces.
 
-    Returns status and its two numbers, the bit after it, and how many pieces were noted.
+    Returns the status, its two numbers, the bit after the stream, and the recorded pieces' count.
     """
     many = (room.size + size - 1) // size
     if 32 * many > end - at:
@@ -346,7 +347,7 @@ def _read_domain(
 ) -> Number:  # fmt: skip
     """Reads domain s, of groups begin to g - 1, whose tag and first `had` positions are read.
 
-    Returns status and its two numbers, the bit after it, and how many pieces were noted.
+    Returns the status, its two numbers, the bit after the domain, and the recorded pieces' count.
     """
     low, length, code, b, more = starts[begin], starts[g] - starts[begin], tag & 7, tag >> 3, 0
     status, x, y = np.int64(_FINE), np.int64(0), np.int64(0)
@@ -398,26 +399,26 @@ def read_index(
     words: Array, sizes: Array, counts: Array, starts: Array, domains: Array, defer: Number,
     pieces: Array, out: Array, used: Array,
 ) -> Number:  # fmt: skip
-    """Reads index sections of the same shape, domain by domain; of two, both streams at a time.
+    """Reads index sections of the same shape, domain by domain; two sections are interleaved.
 
     With `defer`, which is for one section alone, Golomb-Rice streams of several pieces are not
-    read, but noted. A row of `pieces` has the bits where a piece begins and ends, the range of its
-    indices, its parameter and its domain.
+    read, but recorded. A row of `pieces` has the bits where a piece begins and ends, the range of
+    its indices, its parameter and its domain.
 
     Args:
         words: (L, w), a section in each row, and zeros after it.
-        sizes: (L,), their bytes.
+        sizes: (L,), the size of each section in bytes.
         counts: (G,), how many indices each group has.
-        starts: (G + 1,), the groups.
-        domains: (S + 1,), the runs that are coded together.
-        defer: whether long streams are only noted.
-        pieces: takes the notes.
-        out: (L, n), takes the indices.
-        used: (L,), takes the number of bytes that were read.
+        starts: (G + 1,), the group boundaries.
+        domains: (S + 1,), the boundaries of the runs of groups that are coded together.
+        defer: whether long streams are only recorded in `pieces`.
+        pieces: receives a row for each deferred piece.
+        out: (L, n), receives the indices.
+        used: (L,), receives the number of bytes that were read.
 
     Returns:
         The status with its two numbers, of the first problem if any, and how many pieces were
-        noted.
+        recorded.
     """
     many, ends, done, g, left = sizes.size, 8 * sizes, 0, 0, 0
     at, tags, before = np.zeros(many, np.int64), np.empty(many, np.int64), np.empty(many, np.int64)
@@ -550,7 +551,7 @@ def decode_index(
 
 
 ROW = 10
-"""The numbers with which a device reads a row; see `note_rows`."""
+"""The number of integers that describe a row for a device to decode; see `note_rows`."""
 
 
 @kernel
@@ -569,7 +570,7 @@ def _note_bits(
     words: Array, at: Number, first: Number, done: Number, low: Number, groups: Array,
     length: Number, rows: Array, r: Number,
 ) -> Number:  # fmt: skip
-    """Notes the rows of a bitmap, up to 2048 bits each; returns the row after the last, or -1."""
+    """Records the rows of a bitmap, up to 2048 bits each; returns the row after the last, or -1."""
     for p in range(0, length, _PIECE):
         upto, ones = min(length, p + _PIECE), 0
         for q in range(p, upto, 64):
@@ -590,7 +591,7 @@ def _note_fixed(
     at: Number, counts: Array, starts: Array, first: Number, groups: Array, length: Number,
     rows: Array, r: Number,
 ) -> Number:  # fmt: skip
-    """Notes the rows of positions of fixed width; returns the row and the bit after them."""
+    """Records the rows of fixed-width positions; returns the row and the bit after them."""
     done = begin = first
     for c in range(groups[0], groups[1] + 1):
         width = width_of(starts[c + 1] - starts[c])
@@ -617,14 +618,14 @@ def note_rows(
 
     Args:
         words: the section, with zeros after it.
-        size: the number of its bytes, or more.
+        size: the section's size in bytes, or more.
         counts: (G,), how many indices each group has.
-        starts: (G + 1,), the groups.
-        domains: (S + 1,), the runs that are coded together.
+        starts: (G + 1,), the group boundaries.
+        domains: (S + 1,), the boundaries of the runs of groups that are coded together.
         scratch: room for 2048 positions.
-        rows: (R, 10), takes for each row the bits where it begins and ends, its first entry and the
-            one after its last, the tag, the base of its positions, the domain's first group, last
-            group and first row, and the domain's length.
+        rows: (R, 10), receives for each row the bits where it begins and ends, its first element
+            and the one after its last, the tag, the base of its positions, the domain's first
+            group, last group and first row, and the domain's length.
 
     Returns:
         The number of bytes and of rows, or -1 and 0 if no sender writes such a section.

@@ -1,4 +1,4 @@
-"""Values to codes and back in Numba: stochastic rounding, signs, and decoding.
+"""Quantization in Numba: stochastic rounding, signs, and decoding.
 
 Values are rounded in the cache and packed before the next block comes. Decoded ones are added where
 they belong, without a vector in between. Sums have the order of `thinwire.kernels.cpu.vectors`, so
@@ -34,7 +34,7 @@ _LOW = np.uint32(0xFFFF)
 _SHIFT = np.uint32(7)
 _HALFWAY = np.uint32(0x3F800040)
 _ONE = np.float32(1)
-# Entries rounded at a time, and bytes prefetched ahead, so that all of it stays in the first cache.
+# Elements rounded at a time, and bytes prefetched ahead, so that all of it stays in the L1 cache.
 _PART = 1024
 _AHEAD = 8192
 _SMALL = np.float32(2.0**-100)
@@ -42,7 +42,7 @@ _SMALL = np.float32(2.0**-100)
 
 @kernel
 def _place(position: Number) -> Number:
-    """Returns the number of the word that the entry at this position draws from."""
+    """Returns the index of the random word that the element at this position uses."""
     return np.uint32(position // (2 * _PAIR) * _PAIR + position % _PAIR)
 
 
@@ -54,7 +54,7 @@ def _uniform_bits(half: Number) -> Number:
 
 @kernel
 def _fill_uniforms(first: Number, k0: Number, k1: Number, out: Array, ahead: Number) -> None:
-    """Writes 1 + r for out.size entries from flat position `first` on, r the uniform numbers."""
+    """Writes 1 + r for out.size elements from flat position `first` on, r the uniform numbers."""
     raw = out.view(np.uint32)
     n = out.size
     at = 0
@@ -72,7 +72,7 @@ def _fill_uniforms(first: Number, k0: Number, k1: Number, out: Array, ahead: Num
                 prefetch(ahead + 4 * at + j)
             at += 2 * _PAIR
             continue
-        # The rest of one half: its entries draw from words that follow each other.
+        # The rest of one half: its elements use consecutive random words.
         upto = min(n, at + _PAIR - position % _PAIR)
         part = raw[at:upto]
         lower = position // _PAIR % 2 == 0
@@ -207,7 +207,7 @@ def quantize_levels(
 
 @kernel
 def _put_signs(x: Array, out: Array) -> None:
-    """Packs the signs of one block, at most 4096 entries, as codes of one bit."""
+    """Packs the signs of one block, at most 4096 elements, as 1-bit codes."""
     zero = np.float32(0)
     S = out.size
     if x.size < 8 * S:
@@ -279,7 +279,7 @@ def _offset(low: Number, step: Number) -> Number:
 
 @kernel
 def _both(low: Number, step: Number) -> Number:
-    """Returns what the two codes of one bit stand for."""
+    """Returns the float32 values of the 1-bit codes 0 and 1."""
     return np.float32(low + 0.0 * step), np.float32(low + step)
 
 

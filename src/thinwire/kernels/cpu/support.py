@@ -1,10 +1,10 @@
 """Shared code of the Numba kernels: a decorator, views of torch tensors, and threads.
 
-Kernels loop over entries. When a slice is assigned to a slice, Numba tests whether both overlap,
+Kernels loop over elements. When a slice is assigned to a slice, Numba tests whether both overlap,
 and copies once more; an array assigned to a slice, or a sum, costs each kernel a second to compile.
 For signed indices Numba tests whether they count from the end.
 
-Kernels hold no interpreter lock, so a thread pool is enough for parallel work. How positions are
+Kernels release the GIL, so a thread pool is enough for parallel work. How positions are
 divided among the threads changes no bit of any result.
 """
 
@@ -68,12 +68,12 @@ def _prefetch(typing: Any, address: Any) -> Any:
 
 
 prefetch: Any = _prefetch
-"""Asks for the cache line at an address, inside a kernel; any address is safe to ask for."""
+"""Prefetches the cache line at an address, inside a kernel; any address is safe."""
 
 
 EARLY = 192
-"""How many entries ahead kernels prefetch if these are far apart. Memory takes some 100 ns to
-answer, and a line that came early stays in the first cache for that long."""
+"""How many elements ahead kernels prefetch if these are far apart. Memory takes some 100 ns to
+answer, and a cache line that came early stays in the L1 cache for that long."""
 
 
 @intrinsic  # type: ignore[misc, untyped-decorator, unused-ignore]
@@ -88,19 +88,19 @@ word_at: Any = _word_at
 """Reads the 8 bytes at an address as a number, lowest first, inside a kernel."""
 
 LINE = 64
-"""Entries that one vector operation compares; its result is a word with one bit for each."""
+"""The number of elements that one vector operation compares; its result has one bit for each."""
 _KEYS, _FLOATS = (ir.VectorType(kind, LINE) for kind in (ir.IntType(32), ir.FloatType()))
 
 
 def _everywhere(builder: Any, value: Any, line: Any) -> Any:
-    """Emits the code for a line that has the same value everywhere."""
+    """Emits the code that broadcasts `value` to all lanes of the vector type `line`."""
     nothing = ir.Constant(line, ir.Undefined)
     first = builder.insert_element(nothing, value, ir.IntType(32)(0))
     return builder.shuffle_vector(first, nothing, ir.Constant(_KEYS, [0] * LINE))
 
 
 def _reached(builder: Any, keys: Any, mask: Any, limit: Any) -> Any:
-    """Emits the code that compares a line of keys; the result's bit j is for entry j."""
+    """Emits the code that compares a vector of keys; the result's bit j is for element j."""
     masks, limits = (_everywhere(builder, value, _KEYS) for value in (mask, limit))
     reached = builder.icmp_unsigned(">=", builder.and_(keys, masks), limits)
     return builder.bitcast(reached, ir.IntType(LINE))
@@ -116,7 +116,7 @@ def _reaching(typing: Any, address: Any, mask: Any, limit: Any) -> Any:
 
 
 reaching: Any = _reaching
-"""Returns which of the 64 uint32 at an address reach a limit under a mask: bit j is for entry j."""
+"""Returns a word whose bit j says if uint32 j of the 64 at an address, masked, reaches a limit."""
 
 
 @intrinsic  # type: ignore[misc, untyped-decorator, unused-ignore]
@@ -138,20 +138,21 @@ def _pending_reaching(
 
 
 pending_reaching: Any = _pending_reaching
-"""Writes 64 entries of u = (a - p) + decay m, all at addresses; returns which reach a limit."""
+"""Writes 64 elements of u = (a - p) + decay m, all at addresses; returns which reach a limit."""
 
 carray: Any = numba.carray  # type: ignore[attr-defined]
-"""Views memory at a pointer as an array of so many entries of a dtype, inside a kernel."""
+"""Views the memory at a pointer as an array of a given length and dtype, inside a kernel."""
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 KERNELS: list[Any] = []
-"""Every kernel of this package, compiled once and kept on disk; others compile their own."""
+"""Every kernel of this package, compiled once and cached on disk. Other packages compile their own
+kernels, which are not listed here."""
 _CACHES: list[KernelCache] = []
 
 
 def kernel(function: _F) -> _F:
-    """Compiles a function on its first call, kept on disk and without the interpreter lock."""
+    """Makes a function a kernel: compiled on first call, cached on disk, run without the GIL."""
     if disabled():
         return function
     # The "numpy" error model drops the branch on division by zero, which stops vectorising.
@@ -211,7 +212,7 @@ def bits_between(low: Number, high: Number) -> Number:
 
 @kernel
 def copy(out: Array, data: Array) -> None:
-    """Fills out with the first entries of data."""
+    """Fills `out` with the first elements of `data`."""
     # By hand: what NumPy does for out[:] = data takes each kernel a second to compile.
     for j in range(out.size):
         out[j] = data[j]
@@ -233,7 +234,7 @@ def group_of(starts: Array, position: Number) -> Number:
 
 def array(t: torch.Tensor) -> Array:
     """Views a tensor as a contiguous array, copying only one that is not contiguous."""
-    # Detached only if necessary: each operation of torch releases the interpreter's lock.
+    # Detached only if necessary: each operation of torch releases the GIL.
     return (t.detach() if t.requires_grad else t).contiguous().numpy()
 
 
@@ -243,11 +244,11 @@ def bits(t: torch.Tensor) -> Array:
 
 
 ALONE = 1 << 20
-"""Fewer positions than these are done by one thread: a second one would start too late."""
+"""Below this number of positions one thread does the work: a second one would start too late."""
 
 
 def threads() -> int:
-    """Returns how many threads a kernel may take: torch's, or this rank's share of the cores."""
+    """Returns a kernel's thread count: torch's, or this rank's share of the cores if larger."""
     return max(torch.get_num_threads(), share_of_cores(tuple(map(os.environ.get, SHARED))))
 
 
@@ -286,8 +287,8 @@ def parallel_for(n: int, work: Callable[[int, int], None]) -> None:
     """Calls work(low, high) for ranges of n positions, each on a thread of its own.
 
     Args:
-        n: positions.
-        work: does the positions low to high - 1.
+        n: the number of positions.
+        work: processes the positions low to high - 1.
     """
     ranges = thread_ranges(n)
     if len(ranges) < 2:
@@ -310,9 +311,9 @@ def parallel_for_pieces(n: int, pieces: int, work: Callable[[int, int], None]) -
     """Calls work(first, last) for ranges of the pieces of n positions, each on its own thread.
 
     Args:
-        n: positions.
+        n: the number of positions.
         pieces: the number of pieces; none is divided among threads.
-        work: does the pieces first to last - 1.
+        work: processes the pieces first to last - 1.
     """
 
     def nearest(position: int) -> int:

@@ -1,4 +1,4 @@
-"""Whole blocks of two-bit codes in Numba, as the default sends them: packed, counted, and coded.
+"""Numba kernels that pack, count and entropy-code whole blocks of 2-bit codes, the default width.
 
 The bytes are those of the general code in `codes.py`. With four codes the entropy coder needs no
 table in memory, so its eight states advance together in one register.
@@ -21,7 +21,7 @@ _EVEN = np.uint64(0x5555555555555555)
 
 
 def is_fast(width: int, states: int) -> bool:
-    """Returns whether this file can code such a stream."""
+    """Returns whether this module can entropy-code a stream with this width and state count."""
     return (width, states) == (2, _STATES)
 
 
@@ -81,7 +81,7 @@ def _of_codes(table: Number, odd: Number, upper: Number) -> Number:
 def encode_two_bits(
     packed: Array, shares: Array, R: Number, x: Array, words: Array, at: Number
 ) -> Number:
-    """Codes whole blocks, last code first, into the words before `at`; returns where they begin."""
+    """Encodes whole blocks backwards into the words before `at`; returns where the words begin."""
     table, inverse = np.zeros((3, 4), np.int64), np.empty(4, np.float64)
     for code in range(4):
         table[0, code], table[1, code] = shares[code] << (40 - R), (1 << R) - shares[code]
@@ -125,7 +125,7 @@ def decode_two_bits(
 ) -> Number:
     """Decodes whole blocks until `out` is full; returns the words used, or more than `there`.
 
-    A block may read as many words past the `there` that the stream has as it has codes.
+    The stream has `there` words. A block may read past them, by up to as many as it has codes.
     """
     below = np.zeros(4, np.int64)
     for code in range(1, 4):

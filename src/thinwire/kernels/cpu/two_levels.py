@@ -1,7 +1,7 @@
-"""Two magnitudes for each group in Numba, fitted by Lloyd's iteration; and codes looked up.
+"""Fits two magnitudes per group by Lloyd's iteration, and looks codes up in codebooks, in Numba.
 
-A pass reads 64 entries at a time, one for each lane of the sums. Groups whose threshold stands
-still are not read again.
+A pass reads 64 elements at a time, one for each lane of the sums. Groups whose threshold has
+converged are not read again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _ROUNDS = conventions.LLOYD_ROUNDS
 _STILL = conventions.LLOYD_STILL
 _MAGNITUDE = np.uint32(conventions.MAGNITUDE)
 _LOW, _HIGH, _ABOVE, _NONZERO = range(4)
-"""What a pass finds of a group's piece: the sums up to t and above it, and two counts."""
+"""The fields of a slot, which holds one pass's results for a piece of a group: the sums of the
+magnitudes up to t and above t, and the counts of the elements above t and of the nonzero ones."""
 
 
 @inlined
@@ -47,7 +48,7 @@ def _rounded_down(t: Number) -> Number:
 
 @kernel
 def _split(raw: Array, begin: Number, end: Number, t: Number, lanes: Array, slot: Array) -> None:
-    """Writes what a pass finds of the entries begin to end - 1, given as their bits."""
+    """Writes to `slot` the sums and counts of elements begin to end - 1, given as float32 bits."""
     limit = _rounded_down(t)
     low = high = full(_LANES, 0.0)
     many = nonzero = 0
@@ -88,7 +89,7 @@ def _split_range(
 def _move(
     slots: Array, starts: Array, t: Array, moving: Array, zeros: Array, levels: Array, again: Number
 ) -> Number:
-    """Computes both magnitudes of each group and, if `again`, moves t; returns if any has moved."""
+    """Computes each group's two magnitudes and, if `again`, updates t; returns if any t moved."""
     moved = False
     for g in range(t.size):
         n = np.float64(starts[g + 1] - starts[g])

@@ -63,13 +63,13 @@ def _starts(sizes: tuple[int, ...]) -> torch.Tensor:
 
 @lru_cache(4096)
 def _table(starts: torch.Tensor, where: tuple[tuple[int, int], ...]) -> torch.Tensor:
-    """Returns the table of tensors at these addresses; parameters keep theirs, so it is cached."""
+    """Returns the address table of `Places`; it is cached, as parameters keep their addresses."""
     columns = [address for address, _ in where], starts[:-1].tolist(), [kind for _, kind in where]
     return torch.tensor(columns, dtype=torch.int64, device=host.CPU)
 
 
 def address_of(tensor: torch.Tensor) -> int:
-    """Returns the address of a tensor's first entry in its device's memory."""
+    """Returns the address of a tensor's first element in its device's memory."""
     return tensor.data_ptr()
 
 
@@ -81,7 +81,7 @@ def whole_pieces(places: Places) -> torch.Tensor:
 
 
 def owners_of(tensors: torch.Tensor, places: torch.Tensor) -> torch.Tensor:
-    """Returns the number of the tensor that holds each place; past the end, that of the last."""
+    """Returns the index of the tensor that holds each position; past the end, the last index."""
     return (torch.searchsorted(tensors, places, right=True) - 1).clamp(max=len(tensors) - 2)
 
 
@@ -108,7 +108,7 @@ def formed(
     anchor: Pointer, tensors: Pointer, T: Number, residual: Pointer, decay: Number, t: Number,
     i: Number, inside: Number, RESIDUAL: tl.constexpr,
 ) -> Number:  # fmt: skip
-    """Returns u at entries of one tensor, as `reference.materialize` forms it."""
+    """Returns u at elements of one tensor, as `reference.materialize` computes it."""
     address = tl.load(tensors + t)
     local = i - tl.load(tensors + T + t)
     kind = tl.load(tensors + 2 * T + t)
@@ -155,7 +155,7 @@ def pending_source(
 
 
 def write_pending(pending: PendingUpdate, places: Places, out: torch.Tensor) -> None:
-    """Writes u to `out`, which may be the residual: one thread reads and writes an entry."""
+    """Writes u to `out`, which may be the residual: one thread reads and writes an element."""
     cut = whole_pieces(places)
     left = pending.residual is not None
     launch(

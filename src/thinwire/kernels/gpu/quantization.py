@@ -1,4 +1,4 @@
-"""Values to packed codes and back in Triton: rounding into planes, decoding out of them.
+"""Quantization in Triton: rounds values into packed bit planes, and decodes them from there.
 
 One program takes a block of 4096 codes. It makes each plane's bytes from their codes in registers,
 so nothing but the packed bytes is written; a code of several planes is rounded again for each,
@@ -46,7 +46,7 @@ def _code(
     v: Pointer, position: Number, inside: Number, starts: Pointer, low: Number, high: Number,
     scales: Pointer, groups: Number, top: Number, k0: Number, k1: Number, KIND: tl.constexpr,
 ) -> Number:  # fmt: skip
-    """Returns the codes of the entries at these positions, int32."""
+    """Returns the codes of the elements at these positions, int32."""
     x = tl.load(v + position, mask=inside, other=0)
     if KIND == GIVEN:
         code = x
@@ -148,7 +148,7 @@ def put(
     Args:
         v: (n,) float32, or int32 where the codes are given.
         starts: (G + 1,) int64, on the host.
-        scales: (c, G) on the host or the device: what `kind` needs of each group.
+        scales: (c, G) on the host or the device: the per-group numbers that `kind` needs.
         top: the largest level.
         width: bits per code.
         keys: the key of the rounding, from `halves`.
@@ -187,10 +187,10 @@ def get(packed: Pointer, first: Number, i: Number, m: Number, WIDTH: tl.constexp
     """Returns codes of one block, int32.
 
     Args:
-        packed: where all codes are.
+        packed: a pointer to all packed codes.
         first: flat position of the block's first code.
         i: which codes of the block, int32; from m on the result is 0.
-        m: codes of the block, int32.
+        m: the number of codes in the block, int32.
         WIDTH: bits per code.
     """
     at = packed + first // 8 * WIDTH
@@ -316,7 +316,10 @@ def _values(code: Number, g: Number, steps: Pointer, groups: Number) -> Number:
 def codes_of_tile(
     packed: Pointer, n: Number, starts: Pointer, bounds: Pointer, WIDTH: tl.constexpr
 ) -> Number:
-    """Returns this program's positions, their codes and groups; from n on, 0 and the last one's."""
+    """Returns the positions of this program's tile, with their codes and their groups.
+
+    Positions from n on get code 0 and the group of the last valid position.
+    """
     part = tl.program_id(0).to(tl.int64) * TILE
     first = part // BLOCK * BLOCK
     m = tl.minimum(n - first, BLOCK).to(tl.int32)

@@ -24,11 +24,11 @@ from thinwire.kernels.reference.vectors import Key, groups, lane_sum, norms, spr
 def quantize(
     v: torch.Tensor, starts: torch.Tensor, norms: torch.Tensor, levels: int, key: Key
 ) -> torch.Tensor:
-    """Rounds each entry at random to a signed multiple of norm / levels, right on average.
+    """Rounds each element stochastically, without bias, to a signed multiple of norm / levels.
 
     In float32, with p = 1 for norms of at least 2**-100 and 2**100 below (so that nothing
     underflows), q = floor((v * p) * (levels / (norm * p)) + r), clamped to [-levels, levels],
-    r the entry's uniform number of 16 bits; its code is q + levels. A group of norm 0 has q = 0.
+    r the element's uniform number of 16 bits; its code is q + levels. A group of norm 0 has q = 0.
 
     Args:
         v: (n,) float32.
@@ -66,7 +66,7 @@ def quantize_levels(
     levels: int,
     key: Key,
 ) -> torch.Tensor:
-    """Rounds each entry at random to lo plus a whole number of steps, right on average.
+    """Rounds each element stochastically, without bias, to lo plus a whole number of steps.
 
     In float32, y = (v * c - lo * c) / (step * c) clamped to [0, levels], and the code is
     floor(y + r), at most `levels`, r as in `quantize`. c is 0.5 for steps of at least 1, so that
@@ -103,7 +103,7 @@ def quantize_levels(
 
 
 def signs(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Codes each entry as 1 when it is at least 0 (either zero included) and as 0 otherwise.
+    """Codes each element as 1 when it is at least 0 (either zero included) and as 0 otherwise.
 
     Args:
         v: (n,) float32.
@@ -124,10 +124,10 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
     """Splits each group's magnitudes in two and codes each by the mean of its part (Lloyd, Max).
 
     With m = |v| and t at first the mean of m: a is the mean of the m <= t, b of the m > t, and t
-    becomes (a + b) / 2, until it stands still, at most `LLOYD_ROUNDS` times in all. A part that is
+    becomes (a + b) / 2, until it converges, at most `LLOYD_ROUNDS` times in all. A part that is
     empty has the other's mean. Everything is in float64, sums over lanes as in `norms`.
 
-    In a group that holds a zero, a is 0 and t begins at 0, so that a zero stays zero. Its entries
+    In a group that holds a zero, a is 0 and t begins at 0, so that a zero stays zero. Its elements
     up to t all count as positive: one code for 0 is shorter than two once it is entropy-coded.
 
     Args:
@@ -170,7 +170,7 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
 def look_up(
     packed: torch.Tensor, width: int, starts: torch.Tensor, books: torch.Tensor
 ) -> torch.Tensor:
-    """Returns what each code stands for in its group's book.
+    """Looks up the value of each code in its group's codebook.
 
     Args:
         packed: n codes, n = starts[-1].
@@ -199,7 +199,7 @@ def decode(
     lows: torch.Tensor,
     steps: torch.Tensor,
 ) -> torch.Tensor:
-    """Returns what each code stands for: float32(low + code * step), computed in float64.
+    """Decodes each code to float32(low + code * step), computed in float64.
 
     Args:
         packed: n codes, n = starts[-1].

@@ -26,7 +26,7 @@ def groups(starts: torch.Tensor) -> list[tuple[int, int]]:
 
 
 def spread(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
-    """Repeats each group's value for all of its entries, (n,)."""
+    """Repeats each group's value for all of its elements, (n,)."""
     return values.repeat_interleave(starts.diff())
 
 
@@ -97,7 +97,7 @@ def norms(v: torch.Tensor, starts: torch.Tensor, kind: str) -> torch.Tensor:
     """Measures each group by its l1, l2 or max norm, 0 for an empty group.
 
     Sums are in float64. In each chunk of 65536 flat positions lane j of 64 adds the group's
-    entries at positions j, j + 64, ... in order; the lanes are added from 0 to 63, and then the
+    elements at positions j, j + 64, ... in order; the lanes are added from 0 to 63, and then the
     chunks in order. Results above the float32 range become its maximum.
 
     Args:
@@ -127,7 +127,7 @@ def norms(v: torch.Tensor, starts: torch.Tensor, kind: str) -> torch.Tensor:
 
 
 def extrema(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Finds the smallest and largest entry of each group, 0 and 0 for an empty group.
+    """Finds the smallest and largest element of each group, 0 and 0 for an empty group.
 
     A zero is always returned as +0.0, whatever zeros the group holds.
 
@@ -188,10 +188,10 @@ def words(n: int, key: Key) -> torch.Tensor:
 
 
 def checksums(v: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
-    """Returns a checksum of 64 bits for each group, made of its entries' bits and places.
+    """Returns a 64-bit checksum for each group, made of its elements' bits and positions.
 
-    It is a sum of whole numbers, so it does not depend on their order or on the device. Different
-    values at one place give different summands, so if a single entry differs, so does the sum.
+    It is a sum of integers, so it does not depend on their order or on the device. Different values
+    at one position give different summands, so if a single element differs, so does the sum.
 
     Args:
         v: (n,) float32, any values.
@@ -220,8 +220,8 @@ def checksums(v: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
 def uniforms(n: int, key: Key) -> torch.Tensor:
     """Returns a number in (0, 1) for every index below n, an odd multiple of 2**-17.
 
-    In each 128 entries, entry j of the first 64 takes the low half of a word and entry 64 + j the
-    high half of the same one.
+    In each 128 elements, element j of the first 64 takes the low half of a word and element 64 + j
+    the high half of the same word.
     """
     i = torch.arange(n, dtype=torch.int64, device=host.CPU)
     own = words((n + 2 * PAIR - 1) // (2 * PAIR) * PAIR, key)[i // (2 * PAIR) * PAIR + i % PAIR]
@@ -230,7 +230,7 @@ def uniforms(n: int, key: Key) -> torch.Tensor:
 
 
 def words_from(first: int, key: Key) -> Key:
-    """Returns the key whose `words` are those of this key from index `first` on.
+    """Returns a key whose `words` equal the `words` of `key` from index `first` on.
 
     Examples:
         >>> torch.equal(words(5, words_from(3, (1, 2))), words(8, (1, 2))[3:])
@@ -253,10 +253,10 @@ def hadamard(
 ) -> torch.Tensor:
     """Rotates each group at random by a Walsh-Hadamard transform, or reverses the rotation.
 
-    Forward: a group is padded with zeros to the power of two P, entries whose padded flat
+    Forward: a group is padded with zeros to the power of two P, elements whose padded flat
     position has an odd random word change sign, all are multiplied by float32(1 / sqrt(P)), and
     the butterflies (a + b, a - b) run at distances 1, 2, 4, ... Inverse: factor, butterflies,
-    signs, and the padding is cut. A rotation whose entries exceed float32 overflows.
+    signs, and the padding is cut. A rotation whose elements exceed float32 overflows.
 
     Args:
         v: float32, laid out by `starts`, or by `out_starts` when `inverse`.
