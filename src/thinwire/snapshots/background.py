@@ -1,4 +1,4 @@
-"""What runs beside training: a thread that writes files, and handlers for signals to stop."""
+"""Background work of snapshots: a thread that writes files, and handlers for stop signals."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Wakeups:
         native.after_fork(self._forget)
 
     def add(self, listener: Callable[[int], None]) -> None:
-        """Calls the listener with the number of each signal from now on; from the main thread."""
+        """Calls `listener` with the number of each later signal. Call this from the main thread."""
         self._listeners.append(listener)
         if self._thread is not None or (pipe := native.wakeup_pipe()) is None:
             return
@@ -41,7 +41,7 @@ class Wakeups:
         self._thread.start()
 
     def remove(self, listener: Callable[[int], None]) -> None:
-        """Stops calling the listener; from the main thread."""
+        """Stops calling `listener`. Call this from the main thread."""
         self._listeners = [other for other in self._listeners if other != listener]
         if (thread := self._thread) is not None and not self._listeners:
             # No signal has the number 0. A child process may still hold the pipe open.
@@ -75,8 +75,8 @@ class StopSignal:
     """Remembers that this rank was asked to stop; its signal handler does no more than that.
 
     Args:
-        signals: the signals that ask for it. If SIGINT is one, only the first Ctrl-C does so; the
-            second acts as it would without this object, and ends the program.
+        signals: the signals that request a stop. If they include SIGINT, only the first Ctrl-C
+            does so; the second acts as it would without this object, and ends the program.
 
     Attributes:
         forced: whether Ctrl-C came twice.
@@ -99,15 +99,15 @@ class StopSignal:
         self.wake()
 
     def wait(self) -> None:
-        """Waits until `stop` or `wake` is called; for one thread."""
+        """Waits until `stop` or `wake` is called; only one thread may wait."""
         self._woken.get()
 
     def wake(self) -> None:
-        """Ends `wait`."""
+        """Makes `wait` return."""
         self._woken.put(None)
 
     def heed(self) -> None:
-        """Handles the signals from now on; outside the main thread it only logs a warning."""
+        """Installs the signal handlers; outside the main thread it only logs a warning."""
         if self._signals and threading.current_thread() is not threading.main_thread():
             log_warning(
                 "no-last-snapshot",
@@ -184,6 +184,6 @@ class BackgroundWriter:
         return self._trouble is not None
 
     def trouble(self) -> str | None:
-        """Returns the last error since the previous call, in words, or None."""
+        """Returns the message of the last error since the previous call, or None."""
         trouble, self._trouble = self._trouble, None
         return trouble

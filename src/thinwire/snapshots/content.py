@@ -41,11 +41,12 @@ from thinwire.version import __version__
 State = dict[str, Any]
 
 FORMAT = 4
-"""The state is a tensor file. Formats 1 to 3 have an archive of `torch.save` in its place, and from
-format 2 on a snapshot may leave frozen weights out; see frozen.py."""
+"""The format of new snapshots, whose state is a tensor file. Formats 1 to 3 have a `torch.save`
+archive instead, and from format 2 on a snapshot may leave frozen weights out; see frozen.py."""
 LAST_ROUND = 5
 OF_LAST_ROUND = (3, LAST_ROUND)
-"""Those of a file that a rank wrote alone: its model is the anchor, whatever "model" holds."""
+"""The formats of a file that a rank wrote alone. Its model is the anchor, whatever its "model"
+entry holds."""
 LENGTH = 8
 BUFFER = 1 << 20
 
@@ -57,13 +58,13 @@ DICTS = (dict, OrderedDict, Counter)
 
 @dataclass(frozen=True)
 class RunState:
-    """Everything of a worker's run that goes into a snapshot.
+    """The parts of a worker's run that go into a snapshot.
 
     Args:
-        model: parameters and buffers.
-        optimizer: the rounds, and the inner optimizer.
-        parts: everything else, by name.
-        names: "run" and "job", as `Offer` has them.
+        model: the model, whose parameters and buffers are saved.
+        optimizer: holds the state of the rounds, and the inner optimizer.
+        parts: all other stateful objects, by name.
+        names: the identifiers "run" and "job", as in `Offer`.
     """
 
     model: nn.Module
@@ -76,7 +77,7 @@ class RunState:
         check_parts(self.parts)
 
     def head(self, step: int) -> Head:
-        """Returns the head of a snapshot after `step` steps: facts about its run, as JSON."""
+        """Returns the JSON header of a snapshot after `step` steps, which describes its run."""
         rank, N = self.optimizer.worker.place
         site = self.optimizer.worker.site
         # So that the model can be exported without the program that made it.
@@ -102,17 +103,17 @@ class RunState:
     def writer(
         self, files: RankFiles, step: int, last_round: State | None = None
     ) -> Callable[[], None]:
-        """Returns a function that writes copies of the run, after `step` steps.
+        """Copies the run's state after `step` steps, and returns a function that writes the copy.
 
         Args:
             files: this rank's files.
-            step: local steps done.
+            step: the number of local steps done.
             last_round: "model", "optimizer" and "parts" of the last finished round, not copied yet;
                 None for the run as it is now.
         """
         worker, folder = self.optimizer.worker, files.folder
         held = last_round or {
-            # With this worker's local steps: each worker writes its own.
+            # Includes this worker's local steps: each worker writes its own model.
             "model": worker.state_of(self.model),
             "optimizer": self.optimizer.saver.state_dict(copies=False),
             "parts": {name: state_of_part(part) for name, part in self.parts.items()},
@@ -178,8 +179,8 @@ class RunState:
         # The optimizer comes first: it may refuse the state, and then nothing has changed.
         self.optimizer.load_state_dict(state["optimizer"])
         model = {name: spread(held, own[name]) for name, held in state["model"].items()}
-        # The keys were compared. Those of quantized weights are missing, and of frozen weights that
-        # the model holds already.
+        # The keys have been compared already. Only the keys of quantized weights are missing, and
+        # those of frozen weights that the model holds already.
         self.model.load_state_dict(model, strict=len(model) == len(own))
         for name, part in state["parts"].items():
             # Some programs also pass the byte counts as a part; the optimizer has restored them.
@@ -213,7 +214,7 @@ def filler(head: Head, state: dict[str, Any]) -> Callable[[Writer], None]:
 
 
 def head_in(files: RankFiles, file: File) -> Head:
-    """Returns a file's head; its checksum is compared when it is found, and when it is read."""
+    """Returns a file's header, unverified: the checksum is checked when it is found or loaded."""
     with files.open(file, check=False) as content:
         return head_of(content, file, str(files))
 
@@ -244,15 +245,15 @@ def frozen_of(folder: Folder, head: Head) -> State:
 
 
 def head_of(content: Content, file: File, where: str) -> Head:
-    """Returns the head of a whole file's content.
+    """Returns the header from the content of a complete snapshot file.
 
     Args:
         content: the file's content.
-        file: the file whose content it must be.
-        where: the folder.
+        file: the file that the header must describe.
+        where: the folder, for error messages.
 
     Raises:
-        SnapshotError: it is the content of another file, or of no snapshot.
+        SnapshotError: the content belongs to another file, or is not a snapshot.
     """
     try:
         head = json.loads(content.between(LENGTH, LENGTH + _length(content)))
@@ -270,8 +271,8 @@ def head_of(content: Content, file: File, where: str) -> Head:
 
 
 def state_of(content: Content) -> dict[str, Any]:
-    """Returns the state in a whole file's content; no code of the file is run."""
-    # Many tensors are small, and in a bucket each read would be a request.
+    """Returns the state from the content of a complete file, without running any code from it."""
+    # Many tensors are small, and in an object store each read would be a request.
     file = io.BufferedReader(content.after(LENGTH + _length(content)), BUFFER)
     try:
         state: dict[str, Any] = tensor_file.load(file, with_classes=True)
@@ -286,9 +287,9 @@ def check_head(saved: Head, own: Head, where: str) -> None:
     """Raises a ConfigError if a snapshot is of another version, model or run.
 
     Args:
-        saved: the snapshot's head; only the numbers of workers and of their ranks may differ.
-        own: the head that this run would write.
-        where: the folder.
+        saved: the snapshot's header; only the numbers of workers and of their ranks may differ.
+        own: the header that this run would write.
+        where: the folder, for error messages.
     """
     way_out = "give the same, or another folder"
     if saved["format"] not in range(1, LAST_ROUND + 1):
@@ -297,7 +298,7 @@ def check_head(saved: Head, own: Head, where: str) -> None:
             f"thinwire {own['thinwire']} reads formats 1 to {LAST_ROUND}. Install that "
             "version, or give another folder"
         )
-    # Name, shape, dtype and part of each; the entries that a rank has of it may change.
+    # Compares each tensor's name, shape, dtype and part; a rank's shard of it may change.
     mine, theirs = (
         {"tensors": [t[:4] for t in unwrapped(head["tensors"])]} for head in (own, saved)
     )
@@ -338,9 +339,9 @@ def check_model(saved: dict[str, Any], own: dict[str, Any], where: str) -> None:
     """Raises a ConfigError if a snapshot's model has other tensors than this model.
 
     Args:
-        saved: the model's state in the snapshot; the head lists only tensors that rounds change.
+        saved: the model's state in the snapshot; the header lists only tensors that rounds change.
         own: the state of this model.
-        where: the folder.
+        where: the folder, for error messages.
     """
     for name in [*own, *(saved.keys() - own.keys())]:
         theirs, ours = (_shape(state, name) for state in (saved, own))
@@ -366,11 +367,11 @@ class Part(Protocol):
     """Anything whose state goes into a snapshot: a scheduler, a sampler, a scaler."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns plain data and tensors."""
+        """Returns the object's state, as plain data and tensors."""
         ...
 
     def load_state_dict(self, state: dict[str, Any]) -> Any:
-        """Restores the state from them."""
+        """Restores the state that `state_dict` returned."""
         ...
 
 
@@ -402,15 +403,15 @@ def restore_part(part: Part | torch.Generator, state: Any) -> None:
 
 
 def to_plain(value: Any, where: str, tied: dict[Any, Tensor] | None = None) -> Any:
-    """Returns a copy on the host that a tensor file can hold.
+    """Returns a host copy of `value` that a tensor file can hold.
 
     Args:
         value: plain data, containers of it, and tensors.
-        where: names it in errors.
+        where: the value's name, for error messages.
         tied: the copies made so far, so that tied weights are copied once; None copies each.
 
     Raises:
-        ConfigError: something in it is neither.
+        ConfigError: the value contains something that is neither plain data nor a tensor.
 
     Example:
         >>> to_plain({"lr": [0.1, 0.2]}, "scheduler")

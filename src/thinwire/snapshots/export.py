@@ -1,8 +1,8 @@
-"""Exports the model that the workers of a run agree on, for programs without thinwire.
+"""Exports the global model of a run, for programs without thinwire.
 
 A snapshot holds each rank's parameters, with its local steps, and the anchor. The exported model is
-the anchor or, if each worker has its own, the mean of the anchors. Its running statistics, such as
-BatchNorm's, are those of the last round; other buffers and frozen tensors are the first worker's.
+the anchor or, if each worker has its own anchor, their mean. Its running statistics, such as
+BatchNorm's, come from the last round; other buffers and frozen tensors come from the first worker.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]
 State = dict[str, Any]
 NEEDED = {"anchor", "layout", STATISTICS}
-"""What an export needs of the saved rounds."""
+"""The entries of the saved optimizer state that an export needs."""
 
 
 def export(
@@ -59,7 +59,8 @@ def export(
     Args:
         snapshots: the folder of the snapshots. The first worker's files are enough, except in
             gossip.
-        folder: gets `model.safetensors`, or a checkpoint of `torch.distributed.checkpoint`.
+        folder: the output folder; it gets `model.safetensors`, or a checkpoint of
+            `torch.distributed.checkpoint`.
         step: the snapshot's step; None for the newest complete snapshot.
         kind: "safetensors" or "dcp".
 
@@ -68,7 +69,7 @@ def export(
 
     Raises:
         ConfigError: there is no such snapshot, or safetensors is not installed.
-        SnapshotError: a file is not whole.
+        SnapshotError: a file is truncated or altered.
     """
     there = folder_of(snapshots)
     first = newest(there, step)
@@ -77,14 +78,14 @@ def export(
 
 
 def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
-    """Returns the model that all workers agree on now on the first rank, and {} on the others.
+    """Returns the current global model on the first rank, and {} on the other ranks.
 
     If the model is sharded, the first site's ranks gather one tensor after another. Its tensors
     may be views of the anchor and of the model: write them before training continues.
 
     Args:
         model: this rank's model.
-        optimizer: its optimizer.
+        optimizer: the model's optimizer.
     """
     worker = optimizer.worker
     # A late round writes the anchor while it runs.
@@ -120,10 +121,10 @@ def _unsharded(value: Any, worker: Worker) -> CommCoroutine[Any]:
 
 
 def newest(there: Folder, step: int | None) -> File:
-    """Returns the first rank's file of the newest set, or of the given step's, to export.
+    """Returns the first rank's file of the snapshot to export: the newest, or the one at `step`.
 
-    The set must be complete. If there is none, as in the folder of the first machine alone, the
-    first worker's files are enough, provided that all workers held the same model.
+    The snapshot must have the files of all ranks. If none does, as in the first machine's own
+    folder, the first worker's files are enough, provided that all workers held the same model.
     """
     files = {file for name in there.names() if (file := File.of(name)) is not None}
     firsts = sorted(f for f in files if f.rank == f.shard == 0 and step in (None, f.step))
@@ -146,7 +147,7 @@ def newest(there: Folder, step: int | None) -> File:
 
 
 def all_of(file: File, workers: int) -> list[File]:
-    """Returns the files of a set's first `workers` workers, worker by worker."""
+    """Returns the files of the first `workers` workers in the same snapshot as `file`."""
     step, N, shards = file.set
     return [File(step, N, rank, shards, part) for rank in range(workers) for part in range(shards)]
 
@@ -157,7 +158,7 @@ def exchange_of(head: Mapping[str, Any]) -> Exchange:
 
 
 def agreed_model(there: Folder, first: File) -> Model:
-    """Returns the model that the workers of a set agree on, by the names of the plain module."""
+    """Reads the global model from a snapshot's files, keyed by the unwrapped module's names."""
     step, N, shards = first.set
 
     def state(file: File) -> tuple[State, State]:
@@ -195,7 +196,7 @@ def _add(anchor: Model, mean: Model, N: int) -> None:
 
 
 def with_statistics(whole: Model, rounds: State) -> Model:
-    """Returns a model's state with the statistics of the last round, if these rounds hold them."""
+    """Returns a model's state with the last round's running statistics, if `rounds` has them."""
     agreed = rounds.get(STATISTICS, {}).get("values", {})
     # A layer that the model uses twice has two names for the same memory.
     places = {name: (t.device, t.data_ptr()) for name, t in whole.items() if type(t) is Tensor}
@@ -211,7 +212,7 @@ def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
     """Returns a model's state with the trained parameters, also in tensors that are tied to them.
 
     Args:
-        whole: the state as a rank had it.
+        whole: the model's full state dict, as a rank had it.
         trained: float32, by parameter name; tied parameters are there once.
     """
     names = {unwrapped_name(name): name for name in whole}
@@ -219,7 +220,7 @@ def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
     result = {}
     used: set[str | int] = set()
     for name, held in whole.items():
-        # A state holds a tied tensor under each of its names, and the rounds under the first.
+        # A state dict has a tied tensor under each of its names; `trained` only under the first.
         tied = (other for other in known if same(whole[other], held))
         source = name if name in known else next(tied, None)
         value = held if source is None else as_dtype(known[source], held.dtype).view(held.shape)
@@ -231,7 +232,7 @@ def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
 
 
 def same(a: Tensor, b: Tensor) -> bool:
-    """Returns whether two tensors of more than one entry have equal shapes, dtypes and values."""
+    """Returns whether two tensors of more than one element have equal shapes, dtypes and values."""
     alike = (a.shape, a.dtype, a.device) == (b.shape, b.dtype, b.device)
     return alike and a.numel() > 1 and torch.equal(a, b)
 
@@ -240,7 +241,7 @@ def anchor_of(parts: Sequence[tuple[State, State]]) -> Model:
     """Returns one worker's anchor as whole float32 tensors, by parameter name; views where it can.
 
     Args:
-        parts: head and state of each of the worker's ranks.
+        parts: the header and state of each of the worker's ranks.
     """
     result: Model = {}
     for head, state in parts:
@@ -269,12 +270,12 @@ def anchor_of(parts: Sequence[tuple[State, State]]) -> Model:
 
 
 def value_shape(value: Any) -> tuple[int, ...]:
-    """Returns the shape of a tensor in a state, even if the state holds only a piece of it."""
+    """Returns the full shape of a tensor in a state, even if the state holds only a shard of it."""
     return tuple(value["shape"] if is_part(value) else getattr(value, "shape", ()))
 
 
 def joined(held: Sequence[Any], name: str) -> Tensor:
-    """Returns a whole tensor, joined from what each rank of a worker holds of it."""
+    """Returns a full tensor, joined from the shards that the ranks of a worker hold."""
     if not is_part(held[0]):
         return cast(Tensor, held[0])
     if not all(part["rows"] for part in held):
@@ -292,7 +293,7 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
         folder: created if it is missing.
         model: plain tensors by name.
         kind: "safetensors" or "dcp".
-        about: facts to store in the file; only safetensors has a place for them.
+        about: metadata to store in the file; only safetensors has a place for it.
 
     Raises:
         ConfigError: safetensors is not installed, or the model has quantized weights and no
@@ -335,7 +336,7 @@ def _adapters(model: Model, noted: Mapping[str, Any]) -> dict[str, tuple[Any, Mo
     """Returns the config and the tensors of each adapter that peft can load, by name."""
     found = {}
     for name, adapter in noted.items():
-        # The name becomes that of a folder, and on a hub a worker has chosen it.
+        # The name becomes a folder name, and on a hub a worker has chosen it.
         plain = name == Path(name).name and name != ".."
         if plain and adapter is not None and set(adapter["keys"].values()) <= model.keys():
             held = {key: model[own].clone() for key, own in adapter["keys"].items()}

@@ -1,4 +1,4 @@
-"""The snapshot folder: the names of its files, and how a rank reads and writes its own."""
+"""The snapshot folder: how its files are named, and how a rank reads and writes its own files."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ NAME = re.compile(r"snapshot-(\d{12})-rank-(\d+)(?:\.(\d+))?-of-(\d+)(?:x(\d+))?
 
 @dataclass(frozen=True, order=True)
 class File:
-    """The file of one rank.
+    """Identifies the snapshot file of one rank. The files of all ranks at one step form a set.
 
     Args:
-        step: local steps done when it was written.
-        N: the number of workers then.
+        step: the number of local steps done when the file was written.
+        N: the number of workers at that time.
         rank: the worker that wrote it.
         shards: the number of ranks that held a replica together.
         shard: which of these ranks wrote it.
@@ -51,7 +51,7 @@ class File:
 
     @property
     def name(self) -> str:
-        """Its name in the folder."""
+        """The file's name in the snapshot folder."""
         if self.shards == 1:
             return f"snapshot-{self.step:012d}-rank-{self.rank}-of-{self.N}.tws"
         who = f"{self.rank}.{self.shard}-of-{self.N}x{self.shards}"
@@ -104,20 +104,20 @@ class RankFiles:
         return str(self.folder)
 
     def look(self) -> list[File]:
-        """Returns the files that this rank sees, whoever has written them."""
+        """Lists the snapshot files that this rank sees, whichever rank wrote them."""
         self._inherited = set(self._files())
         return sorted(self._inherited)
 
     @contextmanager
     def open(self, file: File, check: bool = True) -> Iterator[Content]:
-        """Yields the content of a file that was found whole.
+        """Yields the content of a file that was found intact earlier.
 
         Args:
-            file: the file.
-            check: False does not read all of it again to compare the checksum.
+            file: the file to open.
+            check: whether to read the whole file again to verify its checksum.
 
         Raises:
-            SnapshotError: it is not whole any more.
+            SnapshotError: the file is no longer intact.
         """
         with self.folder.open(file.name, check) as content:
             if content is None:
@@ -127,11 +127,11 @@ class RankFiles:
             yield content
 
     def write(self, step: int, fill: Callable[[Writer], None]) -> None:
-        """Writes this rank's file of that step, whole or not at all."""
+        """Atomically writes this rank's file for `step`."""
         self.folder.write(self.file(step).name, fill)
 
     def file(self, step: int) -> File:
-        """Returns this rank's file of that step."""
+        """Returns this rank's `File` for `step`."""
         return File(step, self.N, self.rank, self.shards, self.shard)
 
     def remove_unfinished(self) -> None:
@@ -142,7 +142,7 @@ class RankFiles:
                 self._remove(name)
 
     def completed(self, step: int) -> None:
-        """Notes that the set of this step is complete, and removes all but the newest `keep`."""
+        """Marks the set of this step as complete, and removes all sets but the newest `keep`."""
         self.complete = sorted({*self.complete, step})[-self.keep :]
         if len(self.complete) < self.keep:
             return
@@ -175,7 +175,7 @@ class Writer(Protocol):
 
 
 class Folder(ABC):
-    """A folder for one job at a time, in which each file is written whole or not at all.
+    """A folder for one job at a time, in which each file is written atomically.
 
     Args:
         store: holds the files; its folder is made if it is missing. A subclass adds the lock.
@@ -193,11 +193,11 @@ class Folder(ABC):
         return str(self.store)
 
     def names(self) -> list[str]:
-        """Returns the names of the files in it."""
+        """Returns the names of the files in the folder, including the received ones."""
         return list(dict.fromkeys([*self.store.names(""), *self.received]))
 
     def write(self, name: str, fill: Callable[[Writer], None]) -> None:
-        """Has `fill` write the file, whole or not at all."""
+        """Atomically writes a file; `fill` writes its content."""
         self.store.write(name, MAGIC, fill)
 
     def remove(self, name: str) -> None:
@@ -210,7 +210,7 @@ class Folder(ABC):
 
         Args:
             name: the file's name.
-            check: False does not read all of it to compare the checksum.
+            check: whether to read the whole file to verify its checksum.
         """
         if (file := self.received.get(name)) is not None:
             yield content_of(reader_of(file), file.seek(0, os.SEEK_END), MAGIC, check)
@@ -296,8 +296,8 @@ class Local(Folder):
             if lock(file):
                 os.ftruncate(file, 0)
                 native.overwrite(file, job.encode())
-            # Otherwise a rank of this job, or another job, was first. The first one has the lock
-            # for itself only while it writes the job's name.
+            # Otherwise a rank of this job, or another job, was first. The first one holds the lock
+            # exclusively only while it writes the job's name.
             lock(file, shared=True, wait=True)
             os.lseek(file, 0, os.SEEK_SET)
             if os.read(file, 1024).decode() != job:

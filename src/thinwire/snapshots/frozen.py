@@ -1,6 +1,6 @@
-"""Frozen weights in a folder of snapshots: once, in a file that is named after their checksum.
+"""Stores frozen weights once per snapshot folder, in a file that is named after their checksum.
 
-With adapters they are nearly all of a model. Quantized ones are not stored at all: only their own
+With adapters they are nearly all of a model. Quantized weights are not stored: only their own
 library can load them, and the program that resumes has done so. Snapshots hold their checksums.
 """
 
@@ -29,9 +29,9 @@ NAME = re.compile(r"frozen-([0-9a-f]{16})-rank-(\d+\.\d+)\.tws")
 
 
 def quantized_keys(model: nn.Module, keys: Iterable[str]) -> set[str]:
-    """Returns those keys of a model's state that belong to quantized weights.
+    """Returns the state dict keys, among `keys`, that belong to quantized weights.
 
-    These are the weights, and what their libraries save beside them in the same module.
+    These are the weights, and the extra state that their libraries save in the same module.
     """
     found: set[str] = set()
     keys = list(keys)
@@ -72,7 +72,7 @@ def frozen_in(model: nn.Module, state: Mapping[str, Any], trained: Iterable[Tens
 
 
 def digest_of(frozen: Mapping[str, Tensor]) -> str:
-    """Returns a hash of the names, the layout and the values of this rank's part of tensors."""
+    """Returns a hash of the names, the layout and the values of this rank's shards of tensors."""
     facts = [
         [unwrapped_name(name), list(t.shape), str(t.dtype), span_of(t) if is_sharded(t) else None]
         for name, t in frozen.items()
@@ -95,10 +95,10 @@ def remove_unused(folder: Folder, rank: int, shard: int, used: Callable[[], set[
     """Removes this rank's files that another rank has written too, or that no snapshot needs.
 
     Args:
-        folder: of the snapshots.
-        rank: this worker.
+        folder: the snapshot folder.
+        rank: this worker's rank.
         shard: this rank's number in its site.
-        used: returns the hashes that snapshots name, and the one that the next will name.
+        used: returns the hashes that existing snapshots and the next snapshot refer to.
     """
     found = [m for name in sorted(folder.names()) if (m := NAME.fullmatch(name))]
     own = [m for m in found if m[2] == f"{rank}.{shard}"]

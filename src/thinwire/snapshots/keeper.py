@@ -38,7 +38,7 @@ from thinwire.transport.ranks import CommCoroutine
 LOG = logging.getLogger("thinwire")
 
 _RUNNING: WeakSet[Snapshots] = WeakSet()
-"""All that were resumed and that the program has not closed yet."""
+"""All `Snapshots` objects on which `resume` was called and that are not closed yet."""
 
 
 @dataclass(frozen=True)
@@ -46,9 +46,9 @@ class Resumed:
     """The snapshot from which a run has resumed.
 
     Args:
-        step: local steps done.
-        round: rounds done.
-        N: the number of workers that wrote it.
+        step: the number of local steps done.
+        round: the number of rounds done.
+        N: the number of workers that wrote the snapshot.
     """
 
     step: int
@@ -57,14 +57,14 @@ class Resumed:
 
 
 class Snapshots:
-    """Keeps a run's newest snapshots in a folder, and resumes from the newest round in any.
+    """Keeps a run's newest snapshots in a folder, and resumes from the newest round on any rank.
 
-    Each rank copies its state, and writes it to one file in the background. A file is written whole
-    or not at all, has a checksum, and holds only plain data and tensors. A set is complete when all
-    ranks have reported that their files are on the disk; only then are older sets removed. If any
-    rank gets a preemption signal, all ranks write a snapshot after the same round, and `after_step`
-    returns True. If that round is far off, or a peer is lost, a rank writes its last finished round
-    at once, without the others.
+    Each rank copies its state, and writes it to one file in the background. A file is written
+    atomically, has a checksum, and holds only plain data and tensors. The set of a step's files is
+    complete when all ranks have reported that theirs are on the disk; only then are older sets
+    removed. If any rank gets a preemption signal, all ranks write a snapshot after the same round,
+    and `after_step` returns True. If that round is far off, or a peer is lost, a rank writes its
+    last finished round at once, without the other ranks.
 
     When the run ends without an error, each rank writes a last snapshot if steps are unsaved.
 
@@ -78,7 +78,7 @@ class Snapshots:
         every_steps: local steps from one snapshot to the next, in place of `every`. Each is written
             at the end of the round that reaches the step.
         keep: how many complete sets to keep. The disk must have room for two more.
-        heed: rounds from one check to the next whether any rank was asked to stop or failed to
+        heed: the number of rounds between checks of whether any rank was asked to stop or failed to
             write. A check travels with the round: 50 bytes to each other worker.
         signals: the signals on which to stop; only the program's main thread can handle them. With
             SIGINT among them the first Ctrl-C does so, and the second ends the program at once.
@@ -136,7 +136,7 @@ class Snapshots:
         self._run: RunState | None = None
 
     def resume(self, model: nn.Module, optimizer: LocalSGD, **parts: Any) -> Resumed | None:
-        """Restores the run from the newest round that any rank sees; if none does, a run starts.
+        """Restores the run from the newest round that any rank sees, or else starts a new run.
 
         Every rank must call it, once, before the first step, and `after_step` after every step.
 
@@ -148,7 +148,7 @@ class Snapshots:
                 `Draws()` for the global generators.
 
         Returns:
-            The step from which the run continues, or None if it is new.
+            A `Resumed` with the step from which the run continues, or None if the run is new.
 
         Raises:
             ConfigError: another job uses the folder; a snapshot is of another model, of other
@@ -172,19 +172,20 @@ class Snapshots:
         """Takes a snapshot now; returns when it is complete. Every rank must call it.
 
         Raises:
-            SnapshotError, DivergedError: as `after_step`.
+            SnapshotError, DivergedError: as in `after_step`.
         """
         self._known().runner.run_coroutine(self.take_talk())
 
     def export(self, folder: str | Path, kind: Kind = "safetensors") -> None:
-        """Writes the model that all workers agree on now, to load without thinwire.
+        """Writes the current global model, in a form that loads without thinwire.
 
         Every rank must call it. The model lacks the local steps since the last round. Rank 0 writes
         it, and needs host memory for all of it; if it is sharded, the first site's ranks gather
         each tensor.
 
         Args:
-            folder: gets `model.safetensors`, or a checkpoint of `torch.distributed.checkpoint`.
+            folder: the output folder; it gets `model.safetensors`, or a checkpoint of
+                `torch.distributed.checkpoint`.
             kind: "safetensors" or "dcp".
 
         Raises:
@@ -369,7 +370,7 @@ class Snapshots:
         return stop
 
     def _round_ended(self) -> CommCoroutine[bool]:
-        """Does what is due if a round has ended with this step; returns whether to stop."""
+        """If a round has just ended, runs any due check and snapshot; returns whether to stop."""
         last, now = self._last, RoundEnd(self._count(), self.step)
         if now.count == last.count:
             return False
@@ -391,7 +392,7 @@ class Snapshots:
         return stop
 
     def _log_next(self, now: str) -> None:
-        """Logs what the first rank does now, and at which step the next snapshot is due."""
+        """On the first rank, logs the status `now` and when the next snapshot is due."""
         optimizer = self._known()
         if not optimizer.worker.members.is_first:
             return
@@ -432,7 +433,7 @@ class Snapshots:
         return self.step if optimizer.exchange.sync_mode == "scheduled" else optimizer.round
 
     def _check(self, due: bool) -> CommCoroutine[bool]:
-        """Returns whether any rank was asked to stop; the ranks meet only if they must."""
+        """Returns whether any rank was asked to stop; the ranks communicate only if they must."""
         noted = self._known().runner.take_noted()
         if due or not _sends_notes(self._known()):
             return (yield from self._meet())
@@ -490,7 +491,11 @@ def _sends_notes(optimizer: LocalSGD) -> bool:
 
 
 def _note(stop: StopSignal, writing: BackgroundWriter, heed: int, round: int) -> list[int] | None:
-    """Returns what travels with a round; all ranks learn the largest of each number."""
+    """Returns the status that travels with a round, or None if no check is due.
+
+    It holds the stop flag, the write failure flag, and minus the newest step on disk. All ranks
+    learn the maximum of each number.
+    """
     if (round + 1) % heed:
         return None
     return [int(bool(stop)), int(writing.has_trouble), -writing.durable]

@@ -1,8 +1,8 @@
-"""The last finished round, which a rank can write alone, at any moment and from any thread.
+"""Saves the last finished round, which a rank can write alone, at any time and from any thread.
 
-Anchor, residual and outer state change only when a round is committed. What a program changes with
-every step (its scheduler, its place in the data, its RNGs) is noted at the step of each round. The
-inner optimizer's state is too large for that, and is taken as it is, between two of its steps.
+Anchor, residual and outer state change only when a round is committed. State that changes with
+every step (the scheduler, the position in the data, the RNGs) is recorded at each round's step. The
+inner optimizer's state is too large for that, and is saved as it is, between two of its steps.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from thinwire.snapshots.interval import WholeSteps
 
 LOG = logging.getLogger("thinwire")
 SMALL = 1 << 16
-"""Tensors of parts are copied in each round up to this many bytes, such as the state of an RNG.
-Larger ones, such as an average of the weights, are written as they are then."""
+"""The largest size in bytes of a part's tensor that is copied in each round, such as an RNG state.
+Larger tensors, such as an average of the weights, are saved as they are at the time of writing."""
 PAUSE = 0.5
 """Seconds from a signal to the write. If rounds are short, all ranks stop together before that."""
 GLANCE = 0.01
@@ -36,10 +36,10 @@ GLANCE = 0.01
 
 @dataclass(frozen=True)
 class Mark:
-    """What a program held after the step with which a round began.
+    """The program's state after the step with which a round began.
 
     Args:
-        step: local steps done.
+        step: the number of local steps done.
         counters: the entries of the optimizer's state that count steps.
         groups: the inner optimizer's parameter groups, with their learning rates.
         parts: the state of each part.
@@ -59,10 +59,10 @@ class LastRound:
 
     Args:
         run: the rank's run, which has just started or resumed.
-        files: its files.
-        writing: writes its regular snapshots.
-        steps: knows whether a step is complete.
-        step: local steps done.
+        files: the rank's snapshot files.
+        writing: the writer of the rank's regular snapshots.
+        steps: tracks whether a step is complete.
+        step: the number of local steps done.
 
     Attributes:
         round: the newest round that this rank has on its disk.
@@ -102,7 +102,7 @@ class LastRound:
         ]
 
     def follow(self, stop: StopSignal) -> None:
-        """Writes each finished round in a thread, once this rank was asked to stop."""
+        """Starts a thread that writes each finished round, once this rank was asked to stop."""
         if self._undo and not self._worker.members.is_simulated:
             self._undo.append(stop.wake)
             name = "thinwire-last-round"
@@ -127,7 +127,7 @@ class LastRound:
         """Writes the last finished round, unless the disk has it; returns whether it tried to.
 
         Args:
-            why: for the log, what has happened.
+            why: the reason for the write, for the log.
         """
         with self.lock:
             before, tried = self.written, self._write(why)

@@ -1,4 +1,4 @@
-"""One rank's state, made from the files of a set: also of other ranks, or with some missing."""
+"""Builds one rank's state from a snapshot's files, which may be other ranks' or partly missing."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ from thinwire.snapshots.shards import joined
 
 @dataclass(frozen=True)
 class Regrouping:
-    """Which files of a saved set each rank of this run resumes from.
+    """Maps the files of a saved snapshot to the ranks of this run that resume from them.
 
     Args:
-        step: the set's step.
+        step: the snapshot's step.
         old: the number of workers that saved it.
         old_shards: the number of ranks that each of them had.
-        there: those workers whose files some rank sees.
-        exact: whether all these files hold the local steps of their moment.
+        there: the old workers whose files some rank sees.
+        exact: whether all these files include the local steps taken up to their writing.
         N: the number of workers now.
-        shards: the number of ranks of each.
+        shards: the number of ranks of each worker now.
 
     Example:
         >>> plan = Regrouping(8, old=3, old_shards=1, there=[0, 2], exact=True, N=2, shards=1)
@@ -64,7 +64,7 @@ class Regrouping:
 
     @property
     def keeps_workers(self) -> bool:
-        """Whether each worker continues from all that it has saved itself."""
+        """Whether each worker continues from the complete state that it saved itself."""
         return self.exact and len(self.there) == self.old == self.N
 
     @property
@@ -82,16 +82,16 @@ class Regrouping:
         return [old for old in self.there if old % self.N == rank]
 
     def files(self, old: int, shard: int) -> list[File]:
-        """Returns the files of an old worker that hold this part of a replica."""
+        """Returns the files of an old worker that hold this shard of a replica."""
         parts = [shard] if self.old_shards == self.shards else range(self.old_shards)
         return [File(self.step, self.old, old, self.old_shards, part) for part in parts]
 
     def drawn(self, rank: int, shard: int) -> File | None:
-        """Returns the file whose generators a rank takes, if any; no two ranks take the same."""
+        """Returns the file whose RNG state a rank takes, if any; no two ranks take the same."""
         if self.old * self.old_shards == self.N * self.shards:
             rank, shard = divmod(rank * self.shards + shard, self.old_shards)
         elif self.shards > self.old_shards:
-            # The ranks of a site may have to draw alike, so all keep their program's generators.
+            # A site's ranks may need the same random numbers, so all keep their program's RNGs.
             return None
         return (
             File(self.step, self.old, rank, self.old_shards, shard) if rank in self.there else None
@@ -112,7 +112,7 @@ class Regrouping:
         return not self.exact or on_way or not (self.keeps_workers or movable)
 
     def losses(self, optimizer: LocalSGD) -> list[str]:
-        """Returns in sentences how the resumed run differs from one that never stopped."""
+        """Returns sentences on how the resumed run differs from one that never stopped."""
         found, missing = [], [old for old in range(self.old) if old not in self.there]
         if self.old_shards != self.shards:
             found.append(
@@ -146,14 +146,14 @@ class Regrouping:
 
 
 def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
-    """Returns this rank's state for `RunState.restore`; changes nothing yet.
+    """Reads this rank's state for `RunState.restore`, without applying it.
 
     If workers have models of their own, and `plan` does not keep them, the mean of all ranks'
-    anchors is that of the saved ones.
+    anchors equals the mean of the saved anchors.
 
     Raises:
-        ConfigError: it is of another model, of other settings or of an unknown format.
-        SnapshotError: a file is not whole.
+        ConfigError: the snapshot has another model, other settings or an unknown format.
+        SnapshotError: a file is truncated or altered.
     """
     optimizer, worker = run.optimizer, run.optimizer.worker
     rank, site, own = worker.place[0], worker.site, run.head(plan.step)
@@ -163,7 +163,7 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
     def state_of_file(file: File) -> State:
         state, head = state_in(files, file), head_in(files, file)
         if file.rank == source and "frozen" in head:
-            # Large frozen weights do not travel to a rank whose program has loaded the same.
+            # Large frozen weights are not sent to a rank whose program has loaded the same ones.
             held = {} if files_with(files.folder, head["frozen"]) else run.frozen()
             same = held and digest_of(held) == head["frozen"]
             for key in held if same else ():
@@ -172,7 +172,7 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
         return state
 
     def state_of_worker(old: int) -> State:
-        """Returns the state that this rank's part of a replica had on that worker."""
+        """Returns the state that this rank's shard of a replica had on the old worker."""
         states = [state_of_file(file) for file in plan.files(old, site.rank)]
         if plan.old_shards == site.size:
             return states[0]
@@ -215,7 +215,7 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
 
 
 def _without_generators(parts: State, run: RunState) -> State:
-    """Returns another rank's parts with this rank's generators: both would draw the same data."""
+    """Returns another rank's parts with this rank's RNG state, so that they draw different data."""
     kept = {}
     for name, part in run.parts.items():
         if isinstance(part, ResumableLoader):
@@ -226,15 +226,15 @@ def _without_generators(parts: State, run: RunState) -> State:
 
 
 def reshard(source: State, share: Iterable[State], plan: Regrouping, optimizer: LocalSGD) -> State:
-    """Returns the state of this rank's rounds, made from saved ones of other workers.
+    """Returns this rank's `LocalSGD` state, built from the saved states of other workers.
 
-    Each exchange declares what happens to its state; see `StateField`. What is shared out keeps its
+    Each exchange declares what happens to its state; see `StateField`. Shared-out state keeps its
     sum / N: it is scaled by N' / N, and rank r takes the part of the old ranks r, r + N', ...
 
     Args:
         source: the state of `LocalSGD` of the old worker that this one continues.
-        share: those of the old workers in `plan.share`.
-        plan: of the set.
+        share: the `LocalSGD` states of the old workers in `plan.share`.
+        plan: the mapping from the snapshot's workers to the current ones.
         optimizer: this rank's optimizer, in a group of N' workers.
     """
     exchange, own = optimizer.exchange, optimizer.saver.state_dict(copies=False)

@@ -1,7 +1,7 @@
-"""Sharded tensors in snapshots: each rank writes its piece, and where in the tensor it belongs.
+"""Sharded tensors in snapshots: each rank writes its shard, and where in the tensor it belongs.
 
-So a worker can resume with another number of ranks: its pieces are joined, and cut anew. All this
-works on plain data, as it was read from the files.
+So a worker can resume with another number of ranks: its shards are joined, and split again. All
+this works on plain data, as it was read from the files.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from thinwire.local_steps.worker.site import held_as, is_sharded, local, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "
-"""In a snapshot's head, this precedes a rank's entries of a tensor: "entries 0:9"."""
+"""The prefix of a rank's element range of a tensor in a snapshot's header: "entries 0:9"."""
 
 
 def part_of(tensor: Tensor) -> State:
-    """Returns this rank's piece of a DTensor, as plain data."""
+    """Returns this rank's shard of a DTensor, as plain data."""
     low, high, rows = span_of(tensor)
     held = cast(Any, tensor).to_local().detach().to(host.CPU, copy=True)
     return {"shard": held, "low": low, "high": high, "rows": rows, "shape": list(tensor.shape)}
 
 
 def is_part(value: Any) -> bool:
-    """Returns whether this is a piece that `part_of` returned."""
+    """Returns whether `value` is a shard that `part_of` returned."""
     return isinstance(value, dict) and value.keys() == {"shard", "low", "high", "rows", "shape"}
 
 
 def spread(value: Any, like: Tensor) -> Any:
-    """Returns the value with all pieces turned back into DTensors, sharded like `like`.
+    """Returns the value with all shards turned back into DTensors, sharded like `like`.
 
     Args:
-        value: a piece of `part_of`, a dictionary that may hold some, or anything else.
-        like: a DTensor of the same shape, if there are pieces.
+        value: a shard from `part_of`, a dictionary that may hold some, or anything else.
+        like: a DTensor of the same shape, if there are shards.
     """
     if is_part(value):
         return held_as(like, value["shard"].to(local(like).device))
@@ -50,11 +50,11 @@ def spread(value: Any, like: Tensor) -> Any:
 def joined(
     states: Sequence[State], own: State, params: Sequence[Tensor], model: Mapping[str, Any]
 ) -> State:
-    """Returns what this rank would have written if its worker had had as many ranks as now.
+    """Reshards a worker's saved states to its current number of ranks; returns this rank's state.
 
     Args:
         states: the state that each rank of the worker wrote, in rank order.
-        own: this rank's head, with "tensors", "settings" and "shard".
+        own: this rank's header, with "tensors", "settings" and "shard".
         params: the inner optimizer's parameters, in its order.
         model: the state of the model as it is now.
 
@@ -110,11 +110,11 @@ def joined(
 
 
 def entries_of(tensors: Sequence[Sequence[str]], part: str) -> list[tuple[int, int, int]]:
-    """Returns (first, end, all) for each tensor: which of its entries a rank holds.
+    """Returns (first, end, total) for each tensor: the range of its elements that a rank holds.
 
     Args:
-        tensors: name, shape, dtype and part of each, and the rank's entries if it lacks some.
-        part: "parameter" or "buffer"; tensors of the other are left out.
+        tensors: each tensor's name, shape, dtype and part, and the rank's range if it is sharded.
+        part: "parameter" or "buffer"; tensors of the other kind are left out.
 
     Example:
         >>> entries_of([["w", "(3, 2)", "float32", "parameter", "entries 4:6"]], "parameter")
@@ -148,12 +148,12 @@ def recut(
     old: Sequence[Sequence[tuple[int, int, int]]],
     new: Sequence[tuple[int, int, int]],
 ) -> Tensor:
-    """Returns a new piece of a flat vector, put together from the old pieces.
+    """Returns a new shard of a flat vector, assembled from the old shards.
 
     Args:
-        held: the old pieces.
-        old: for each of them, its entries of each tensor, as `entries_of` returns them.
-        new: the new piece's entries of each tensor.
+        held: the old shards.
+        old: for each old shard, its element range in each tensor, as `entries_of` returns it.
+        new: the new shard's element range in each tensor.
 
     Example:
         >>> pieces = [torch.tensor([0.0, 1.0]), torch.tensor([2.0, 3.0])]
@@ -175,10 +175,10 @@ def recut(
 
 
 def merged(values: Sequence[Any], like: Any) -> Any:
-    """Returns this rank's piece of a tensor, put together from what a worker's old ranks held.
+    """Returns this rank's shard of a tensor, assembled from the shards of a worker's old ranks.
 
     Args:
-        values: pieces of the tensor, or equal copies of all of it.
+        values: shards of the tensor, or equal copies of the whole tensor.
         like: the tensor as this rank has it now.
     """
     first = values[0]

@@ -4,8 +4,8 @@
     2. A rank receives the files of that set that it needs and does not see.
     3. Each claims its folder, and loads its state. If one fails, all raise its error.
 
-That is two meetings. Where ranks share a folder each looks at its own files first, and only if
-these form no complete newest set at all files, in one more meeting.
+That takes two exchanges among all ranks. Where ranks share a folder, each reads its own files
+first. Only if these form no complete newest set do they read all files, in one more exchange.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Started:
-    """How a rank has started.
+    """The result of a rank's start: its files, and the snapshot from which it resumed.
 
     Args:
-        files: its files; it has claimed their folder.
-        plan: the set from which it has resumed; None in a new run.
-        holds: whether its own folder holds a file of that set.
+        files: the rank's snapshot files; it has claimed their folder.
+        plan: describes the snapshot from which the rank resumed; None in a new run.
+        holds: whether the rank's own folder holds a file of that snapshot.
     """
 
     files: RankFiles
@@ -67,7 +67,7 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
     """Restores a run from the newest round that any rank can offer; all ranks must run it.
 
     Raises:
-        ConfigError, SnapshotError: as `Snapshots.resume`; on all ranks, and no file was changed.
+        ConfigError, SnapshotError: as in `Snapshots.resume`; on all ranks, and no file was changed.
     """
     optimizer, worker = run.optimizer, run.optimizer.worker
     opened: list[RankFiles] = []
@@ -92,7 +92,7 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
         if plan is not None and not plan.is_identical:
             yield from _settle(optimizer, plan)
         if plan is not None and worker.members.resumes_together:
-            # A rank's file has only its own rows of the agreed model.
+            # A rank's file has only its own rows of the global model.
             yield from worker.gather_agreed_in_site()
             note_restored(optimizer)
     except BaseException:
@@ -112,13 +112,13 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
 
 
 def _offered(run: RunState, files: RankFiles, checked: dict[str, str] | None) -> Info:
-    """Returns what this rank sees in its folder.
+    """Returns this rank's report of the snapshot files in its folder, for `choose_snapshot`.
 
     Args:
-        run: its run.
-        files: its files.
-        checked: by name, the job of each file that some rank has found whole. None at the first
-            look, which leaves out other ranks' files if this rank has some of its own.
+        run: this rank's run.
+        files: this rank's snapshot files.
+        checked: by name, the job of each file that some rank has found intact. None in the first
+            pass, which leaves out other ranks' files if this rank has some of its own.
     """
     worker, seen = run.optimizer.worker, files.look()
     own = [file for file in seen if file == files.file(file.step)]
@@ -160,8 +160,8 @@ def _size(files: RankFiles, name: str) -> int:
 
 
 def _head(files: RankFiles, file: File, job: str | None) -> dict[str, Any] | None:
-    """Returns a file's head, or None if it is damaged; `job` wrote a whole one of that name."""
-    # In a shared folder every rank would else read all files of all ranks.
+    """Returns a file's header, or None if it is damaged; `job` wrote an intact file so named."""
+    # In a shared folder every rank would otherwise read all files of all ranks.
     with suppress(SnapshotError), files.folder.open(file.name, check=False) as content:
         if job is not None and content is not None:
             head = head_of(content, file, str(files))
@@ -177,10 +177,10 @@ def file_of_offer(offer: Offer) -> File:
 
 
 def choose_snapshot(infos: list[Info], shards: int) -> Info:
-    """Returns how all ranks start, or an "error"; or "checked" if they must look at all files.
+    """Returns the plan by which all ranks start, an "error", or "checked" to read all files.
 
     Args:
-        infos: what each rank sees, in the order of global ranks.
+        infos: each rank's report of its folder, in the order of global ranks.
         shards: the number of ranks of each worker.
     """
     N = len(infos) // shards
@@ -288,7 +288,7 @@ def _fails(low: int, high: int) -> bytes:
 
 
 def _settle(optimizer: LocalSGD, plan: Regrouping) -> CommCoroutine[None]:
-    """Makes equal what must be, after ranks have loaded states that did not belong together."""
+    """Restores consistency after ranks have loaded states that did not belong together."""
     worker = optimizer.worker
     if not (plan.keeps_workers or optimizer.exchange.replicates):
         mean = yield from mean_of(worker, worker.anchor)
@@ -305,7 +305,7 @@ def _settle(optimizer: LocalSGD, plan: Regrouping) -> CommCoroutine[None]:
 def meet(
     optimizer: LocalSGD, act: Callable[[], Info], judge: Callable[[list[Info]], Info]
 ) -> CommCoroutine[Info]:
-    """Returns the verdict on what `act` returns on all ranks; if it fails on one, all raise."""
+    """Returns `judge`'s decision on all ranks' results of `act`; if one fails, all ranks raise."""
     problem = None
     try:
         info = act()
