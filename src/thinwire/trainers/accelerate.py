@@ -1,11 +1,11 @@
-"""What `attach` does for an optimizer that an Accelerator has prepared.
+"""The part of `attach` that handles an optimizer which an Accelerator has prepared.
 
-Where workers have no process group, it gives each its own order of the training data, and keeps the
-prepared schedulers at the run's position.
+Where workers have no process group, it gives each worker its own order of the training data, and
+keeps the prepared schedulers at the run's position.
 
 Accelerate saves the model, the optimizer and whatever was registered for checkpointing once, as
-rank 0 has them. What a rank has not sent yet is its own, and so are its optimizer's moments. So
-each rank writes them into the same folder itself, as `thinwire-RANK.pt`, and reads them from there.
+rank 0 has them. But each rank has its own unsent updates and its own optimizer state. So each rank
+writes them into the same folder itself, as `thinwire-RANK.pt`, and reads them from there.
 """
 
 from __future__ import annotations
@@ -57,13 +57,13 @@ def hooks_of_accelerator(
     """Makes the Accelerator that prepared an optimizer save and load its rounds, too.
 
     Args:
-        rounds: attached to the optimizer.
-        accelerator: has prepared it.
-        number: the optimizer's number among those that it has prepared.
-        sent: the bytes of the model that it has sent to all ranks.
+        rounds: the `LocalSGD` that is attached to the optimizer.
+        accelerator: the Accelerator that prepared the optimizer.
+        number: the optimizer's index among the Accelerator's optimizers.
+        sent: the bytes of the model that the Accelerator has broadcast to all ranks.
         reorders: whether a worker without a process group gets its own order of the data.
-        after_step: gets what must be called after each step for the schedulers to follow the run;
-            None if they are not to.
+        after_step: the list of callbacks after each step. It gets one that makes the schedulers
+            follow the run; None if they should not follow it.
 
     Returns:
         The hooks; call `remove()` of each when the rounds end.
@@ -102,8 +102,8 @@ def sent_model(accelerator: Any, wrappers: Sequence[torch.nn.Module]) -> int:
     """Returns the bytes that DDP wrappers have broadcast when they were made.
 
     Args:
-        accelerator: the one that has made them, or None.
-        wrappers: the wrappers.
+        accelerator: the Accelerator that made the wrappers, or None.
+        wrappers: the DDP wrappers.
     """
     sent = bool(wrappers) and (accelerator is None or broadcasts(accelerator.ddp_handler))
     return sum(p.nbytes for wrapper in wrappers for p in wrapper.parameters()) if sent else 0
@@ -152,8 +152,8 @@ class _Schedules:
     """Steps the prepared schedulers for the steps that the run has taken without this worker.
 
     Args:
-        rounds: attached to the optimizer.
-        accelerator: has prepared the schedulers.
+        rounds: the `LocalSGD` that is attached to the optimizer.
+        accelerator: the Accelerator that prepared the schedulers.
 
     Attributes:
         step: the steps that the schedulers know of, or will after the program has stepped them.
@@ -169,7 +169,7 @@ class _Schedules:
         self.step, self._skipper = step, StepSkipper(self._rounds, step, resumed, anew=False)
 
     def stepped(self) -> None:
-        """Counts a step, and skips those of the rounds that this worker has missed."""
+        """Counts a step, and skips the steps of the rounds that this worker has missed."""
         self.step += 1
         self.skip()
 
@@ -190,7 +190,7 @@ class _Kept:
 
     Args:
         rounds: the rounds to save.
-        accelerator: the one that saves the rest.
+        accelerator: the Accelerator that saves the rest of the checkpoint.
         number: the optimizer's number among those that the Accelerator has prepared.
         schedules: the schedulers that follow the run, if any do.
     """
@@ -241,12 +241,12 @@ class _Kept:
         return [str(file) for file, of in found if of and int(of[1]) % site.size == site.rank]
 
     def _leave_out(self) -> None:
-        # Where the program has registered the rounds, Accelerate would give those of rank 0 to all.
+        # If the program has registered the rounds, Accelerate would give rank 0's state to all.
         registered = registered_objects(self._accelerator)
         registered[:] = [one for one in registered if one is not self._rounds]
 
     def _remove_old(self, run: Path) -> None:
-        """Removes what `total_limit` no longer allows; Accelerate does so on one machine only."""
+        """Removes this rank's files beyond `total_limit`; Accelerate prunes on one machine only."""
         project = self._accelerator.project_configuration
         if not project.automatic_checkpoint_naming or project.total_limit is None:
             return
@@ -258,7 +258,7 @@ class _Kept:
 
 
 def accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
-    """Returns the Accelerator that has prepared an optimizer, and its number among those it has.
+    """Returns the Accelerator that prepared an optimizer, and the optimizer's index in it.
 
     An optimizer does not refer to its Accelerator, so this looks through all objects of the
     program.

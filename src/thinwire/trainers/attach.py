@@ -34,7 +34,7 @@ from thinwire.trainers.wrapper import ReplacedWrappers, is_plain
 
 
 class Attached(HookedRounds):
-    """A `LocalSGD` that follows its inner optimizer: each step of that is a local step.
+    """A `LocalSGD` that counts each step of its inner optimizer as a local step.
 
     `attach` makes it. `sync`, `round`, `stats`, `state_dict` and the others work as in `LocalSGD`.
     Its `before_step` and `after_step` are lists of functions that it calls around each local step.
@@ -134,7 +134,7 @@ class Attached(HookedRounds):
 class PluggedIn(Attached):
     """Rounds inside a trainer or a script that knows nothing of them.
 
-    Whoever makes them shows the agreed model to evaluations, and saves their state.
+    Their creator swaps in the global model for evaluations, and saves their state.
     """
 
     _warns_of_scores = _in_users_loop = False
@@ -147,7 +147,7 @@ class PluggedIn(Attached):
 
 
 def _wrapped_later(rounds: ref[Attached], holder: nn.Module, name: str, module: Any) -> None:
-    """Finds a DDP wrapper that is made after `attach`, while it takes its module."""
+    """Finds a DDP wrapper that is made after `attach`, at the moment it registers its module."""
     if not isinstance(holder, Wrapper) or name != "module" or (found := rounds()) is None:
         return
     if wraps(holder, module, params_of(found.inner), found.runner.group.global_ranks):
@@ -161,7 +161,7 @@ def _wrapped_later(rounds: ref[Attached], holder: nn.Module, name: str, module: 
 
 
 def _name_unwrapped(rounds: Attached, wrappers: Sequence[Wrapper]) -> None:
-    """Warns of tensors that the rounds share, although DDP would leave each rank its own."""
+    """Warns of tensors that the rounds synchronize, although DDP would keep them per rank."""
     wrapped = {
         id(p)
         for each in wrappers
@@ -222,8 +222,8 @@ def attach(
             one.
         reorder: with Accelerate in a bucket, a quorum or a hub, whether this worker reads the
             training data in an order of its own, and has its own seed for dropout; see `own_order`.
-        follow: there, whether the prepared schedulers skip the steps that the run has taken without
-            this worker. End your loop by `position`.
+        follow: in the same setups, whether the prepared schedulers skip the steps that the run has
+            taken without this worker. End your loop by `position`.
         ranks_per_worker: how many ranks are one worker, with DDP among them; the model must be
             wrapped before this call. With Accelerate by default those of a machine, else 1.
         settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...

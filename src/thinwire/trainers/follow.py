@@ -1,4 +1,4 @@
-"""Keeps a trainer's count of steps at the run's position, where workers wait for nobody.
+"""Keeps a trainer's step count at the run's position, in groups where workers wait for nobody.
 
 A trainer takes its learning rate and its end from its own count. A worker that starts late, or
 misses rounds, skips the steps of those rounds: it then has the others' rate, and ends with them.
@@ -25,10 +25,10 @@ ENDED: WeakKeyDictionary[Group, int] = WeakKeyDictionary()
 
 
 class Skipper(Protocol):
-    """What a trainer's `Pace` asks."""
+    """The interface through which a trainer's `Pace` learns how many steps to skip."""
 
     def behind(self, step: int, total: float) -> int:
-        """Returns the steps that a trainer must skip, given its count and the one of its end."""
+        """Returns how many steps a trainer must skip, given its step count and its final count."""
 
     def end(self, total: float) -> None:
         """Notes that the training ends."""
@@ -38,7 +38,7 @@ class StepSkipper:
     """Tells a trainer how many steps to skip.
 
     Args:
-        rounds: attached to the trainer's optimizer.
+        rounds: the `LocalSGD` that is attached to the trainer's optimizer.
         step: the trainer's count of steps.
         resumed: whether `rounds` has loaded a state, and so knows where that count was.
         anew: whether this training is a further one, and not one resumed from a checkpoint.
@@ -61,11 +61,11 @@ class StepSkipper:
             runner.count_from(runner.run_rounds, step)
 
     def follow(self, scale: Fraction | None, usual: int) -> None:
-        """Takes the pace of a slower machine.
+        """Sets the pace of a slower machine.
 
         Args:
-            scale: the run's steps for one of the trainer's count; None if that is not known yet.
-            usual: so many skipped steps at a time are not logged.
+            scale: the run's steps per step of the trainer's count; None if that is not known yet.
+            usual: skips of up to this many steps at a time are not logged.
         """
         self._scale, self._usual = scale, usual
 
@@ -110,11 +110,11 @@ def skipper_of(rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> StepSk
 
 
 def advance(scheduler: Any, steps: int, spare: int = 0) -> None:
-    """Steps a learning-rate scheduler so many times, unless it follows a metric.
+    """Steps a learning-rate scheduler `steps` times, unless it follows a metric.
 
     Args:
         scheduler: any of `torch.optim.lr_scheduler`.
-        steps: how often.
+        steps: the number of steps to take.
         spare: steps that the program will take after these, also at the schedule's end.
     """
     if hasattr(scheduler, "patience"):

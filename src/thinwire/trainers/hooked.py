@@ -1,4 +1,4 @@
-"""Rounds that count the steps of an optimizer which the program steps itself, by hooks on it."""
+"""Rounds for an optimizer that the program steps itself; hooks on it count the steps."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ class HookedRounds(LocalSGD):
 
     Attributes:
         before_step, after_step: functions that are called around each local step.
-        after_inner_step: those that are called when the weights have moved, before any round.
-        on_training_pass: those that get the arguments of a step's forward passes.
-        on_other_pass: those that are called for each forward pass that does not train.
-        before_evaluation: those that are called before the agreed weights are swapped in for one.
-        on_score: those that are called when an evaluation begins, once between two steps.
-        on_rollout: those that are called before a forward pass that makes training data.
+        after_inner_step: callbacks that run when the weights have moved, before any round.
+        on_training_pass: callbacks that get the arguments of a step's forward passes.
+        on_other_pass: callbacks for each forward pass that does not train.
+        before_evaluation: callbacks that run before the global weights are swapped in to evaluate.
+        on_score: callbacks that run when an evaluation begins, once between two steps.
+        on_rollout: callbacks that run before a forward pass that makes training data.
         skips: counts backward passes, to find steps that the program has left out.
         on_detach: undoes all hooks and patches.
-        worth: the local steps that the last step counts; above 1 on a slower machine.
+        worth: how many local steps the last step counts as; above 1 on a slower machine.
     """
 
     worth = 1
@@ -86,9 +86,9 @@ class HookedRounds(LocalSGD):
             self.on_detach.callback(hook.remove)
 
     def idle_steps(self, steps: float, worth: Callable[[], int] = lambda: 1) -> None:
-        """Counts so many local steps without taking them, or fewer if one begins a round.
+        """Counts `steps` local steps without taking them, or fewer if one begins a round.
 
-        `worth` returns what each counts, as `RoundRunner.local_step_done` takes it.
+        `worth` returns how much each step counts, as `RoundRunner.local_step_done` takes it.
         """
         for call in self.before_step:
             call()
@@ -124,7 +124,7 @@ class HookedRounds(LocalSGD):
         return self._agreed.block.shown(as_saved=True)
 
     def holds_own_weights(self) -> bool:
-        """Returns whether the model holds this rank's local steps, and not what is saved."""
+        """Returns whether the model holds this rank's local weights, not the ones to save."""
         return self._agreed.block.holds_own_weights()
 
     def note_own_score(self) -> None:
@@ -183,7 +183,7 @@ class HookedRounds(LocalSGD):
         return args, {**kwargs, "closure": closure}
 
     def _around_closure(self, closure: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns what the optimizer calls in place of the program's closure."""
+        """Returns the closure that the optimizer calls in place of the program's closure."""
         return closure
 
     def manual_step_begins(self) -> None:
@@ -191,7 +191,7 @@ class HookedRounds(LocalSGD):
         self._optimizer_begins(None, (self.inner,), {})
 
     def manual_step_ends(self) -> None:
-        """Counts that update as a local step."""
+        """Counts the update since `manual_step_begins` as a local step."""
         self._after_step(self.inner, (), {})
 
     def _begin_local_step(self) -> None:
@@ -200,7 +200,10 @@ class HookedRounds(LocalSGD):
         self._begin_step("the optimizer's step()")
 
     def _unscale(self, inner: torch.optim.Optimizer, scaler: Any) -> None:
-        """Does what a gradient scaler leaves to the optimizer, as attributes or as an argument."""
+        """Unscales the gradients for a `GradScaler`, or drops them for this step on an overflow.
+
+        The scaler leaves this to the optimizer, through its attributes or as the argument `scaler`.
+        """
         scale, found = getattr(inner, "grad_scale", None), getattr(inner, "found_inf", None)
         if scaler is not None:
             scale, found = None, has_overflowed(scaler, inner)
@@ -226,7 +229,7 @@ class HookedRounds(LocalSGD):
             self.worker.writes.edits.ignores_next |= found
 
     def _follow_wrappers(self) -> bool:
-        """Makes a local step end with that of a wrapper which keeps weights; True if it is new."""
+        """Makes a local step end with the step of a wrapper that keeps weights; True if new."""
         watch = self.worker.inner_watch
         if self._first_step:
             around = wrappers_around(self.inner)

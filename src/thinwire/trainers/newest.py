@@ -1,7 +1,7 @@
 """Brings the newest checkpoint that any rank was given to all ranks, before a trainer loads it.
 
-The trainer then restores its own step, schedule and place in the data on every rank, as if all
-machines shared a disk. The rule is that of local_steps/runtime/offers.py.
+The trainer then restores its own step, schedule and position in the data on every rank, as if all
+machines shared a disk. local_steps/runtime/offers.py has the rule that chooses the checkpoint.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class Checkpoint:
     """A trainer's checkpoint that a rank was asked to resume from.
 
     Args:
-        path: on that rank's machine.
-        step: the trainer's step in it.
-        run: tells its run from others; "" if it does not say.
-        rank: that rank.
+        path: the checkpoint's path on that rank's machine.
+        step: the trainer's step in the checkpoint.
+        run: the identifier of the checkpoint's run; "" if it has none.
+        rank: the rank that was given the checkpoint.
     """
 
     path: str
@@ -62,7 +62,7 @@ def newest_checkpoint(find: Callable[[], Checkpoint | None]) -> Checkpoint | Non
     """Returns the newest of all ranks' checkpoints, or None if none has one; all must call it.
 
     Args:
-        find: returns this rank's. If it fails here, and no rank has one, its error is raised.
+        find: returns this rank's checkpoint. If it fails, and no rank has one, its error is raised.
 
     Raises:
         ConfigError: the checkpoints are of different runs.
@@ -103,8 +103,9 @@ def orphans(own: Iterable[str], whole: Iterable[str]) -> set[str]:
     """Returns the checkpoints of which only ranks' own files are left; all ranks must call it.
 
     Args:
-        own: the names of checkpoints of which this rank sees such files.
-        whole: the names of those that it sees whole. If any rank sees one, none counts as lost.
+        own: the names of the checkpoints of which this rank sees per-rank files.
+        whole: the names of the complete checkpoints that this rank sees. If any rank sees one, no
+            checkpoint counts as lost.
     """
     found = _of_all((list(own), list(whole)))
     return set() if any(each for _, each in found) else {n for names, _ in found for n in names}
@@ -127,9 +128,9 @@ def bring_files(
     """Copies the files of a checkpoint to the ranks that need them; all ranks must call it.
 
     Args:
-        seen: by name, this rank's whole files of that checkpoint.
-        needs: given a rank and the names that any rank sees, returns those it reads, in the order
-            in which they are to arrive.
+        seen: by name, this rank's complete files of that checkpoint.
+        needs: given a rank and the names that any rank sees, returns the names that the rank reads,
+            in the order in which they are to arrive.
         place: returns where this rank puts a file of that name.
         group: as `LocalSGD` takes it; if it is `Private`, the files are encrypted with its key.
 
@@ -174,7 +175,7 @@ def bring_files(
 def _send(
     path: Path, size: int, chain: list[int], rank: int, keep: bool
 ) -> CommCoroutine[Exception | None]:
-    """Sends or receives a file; it gets its name only when it is whole, and if `keep`."""
+    """Sends or receives a file; a received file gets its name only if complete and if `keep`."""
     # Several ranks of a machine may receive the same file.
     part = path.with_name(f"{path.name}.{rank}.part")
     trouble: Exception | None = None

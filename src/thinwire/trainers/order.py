@@ -34,7 +34,7 @@ from thinwire.local_steps.runtime.group import Group, Share
 
 Loader = TypeVar("Loader")
 PASSES = 4
-"""A worker with a name reads a stream so many times, and keeps another part of it each time."""
+"""How often a worker with a name reads a stream; it keeps another part in each pass."""
 LISTED = 1 << 24
 """The most batches whose indices are held in memory; longer samplers are read like streams."""
 
@@ -43,12 +43,12 @@ def own_order(loader: Loader, group: object) -> Loader:
     """Makes a `DataLoader` yield its data in an order of this worker's own, and returns it.
 
     Args:
-        loader: of the training data: shuffled, sequential or streamed. It is changed in place.
+        loader: the training data's loader: shuffled, sequential or streamed. Changed in place.
         group: what you pass to `LocalSGD` as `group=`. With a process group, whose ranks have a
             `DistributedSampler`, the loader stays as it is.
 
     Raises:
-        ConfigError: `loader` is no `DataLoader`.
+        ConfigError: `loader` is not a `DataLoader`.
 
     Example:
         >>> import tempfile, thinwire as tw
@@ -73,9 +73,9 @@ def reorder(loader: Any, share: Share, when: Callable[[], bool] = lambda: True) 
     """Puts a worker's order into a `DataLoader`, or into Accelerate's wrapper of one.
 
     Args:
-        loader: is changed in place; an order that it has already is replaced.
-        share: the worker's.
-        when: is asked at the start of each epoch whether the order applies.
+        loader: the loader, which is changed in place; an earlier reordering is replaced.
+        share: the worker's name, rank and group size, which determine the order.
+        when: is called at the start of each epoch, and returns whether the order applies.
     """
     # A DataLoader refuses to have these attributes assigned.
     held = getattr(getattr(loader, "base_dataloader", loader), "__dict__", {})
@@ -100,20 +100,20 @@ def reseed(share: Share) -> None:
 
 
 class Reordered:
-    """What a sampler or a stream yields, in a worker's own order.
+    """Wraps a sampler or a stream, and yields its items in a worker's own order.
 
     Args:
         source: the sampler or the stream.
-        share: the worker's.
-        when: is asked at the start of each epoch whether the order applies.
+        share: the worker's name, rank and group size, which determine the order.
+        when: is called at the start of each epoch, and returns whether the order applies.
     """
 
     def __init__(self, source: Any, share: Share, when: Callable[[], bool]) -> None:
         self.source, self._share, self._when = source, share, when
 
     def __getattr__(self, name: str) -> Any:
-        # Trainers look for `set_epoch`, `sampler` and `batch_size`. The source's saved place would
-        # not be the place in this order.
+        # Trainers look for `set_epoch`, `sampler` and `batch_size`. The source's saved position
+        # would not be the position in this order.
         if name.startswith("_") or name in ("source", "state_dict", "load_state_dict"):
             raise AttributeError(name)
         return getattr(self.source, name)
@@ -136,7 +136,10 @@ class Reordered:
 
 
 class Sized(Reordered):
-    """The same for a sampler that has a length: it is read once an epoch."""
+    """A `Reordered` for a sampler that has a length.
+
+    The sampler is read once per epoch, unless it has more than `LISTED` batches.
+    """
 
     def __len__(self) -> int:
         return len(self.source)
@@ -164,11 +167,11 @@ class Sized(Reordered):
 
 
 class Stream(Reordered, IterableDataset[Any]):
-    """The same for an `IterableDataset`."""
+    """A `Reordered` for an `IterableDataset`."""
 
 
 class SizedStream(Stream):
-    """The same for an `IterableDataset` that has a length."""
+    """A `Reordered` for an `IterableDataset` that has a length."""
 
     def __len__(self) -> int:
         return len(self.source)

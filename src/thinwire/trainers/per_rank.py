@@ -1,6 +1,6 @@
-"""`tw.PerRank` lets `torch.distributed.checkpoint` save what differs between ranks.
+"""`tw.PerRank` lets `torch.distributed.checkpoint` save state that differs between ranks.
 
-By itself it assumes that plain tensors of one name are equal on all ranks, and saves one of them.
+By itself torch assumes that plain tensors of one name are equal on all ranks, and saves only one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class PerRank:
     """Makes `torch.distributed.checkpoint` save each rank's own state, and return it to that rank.
 
     Args:
-        held: a `LocalSGD`, what `attach` returned, or anything else whose state differs by rank.
+        held: a `LocalSGD`, the result of `attach`, or anything else whose state differs by rank.
 
     Example:
         >>> import thinwire as tw, torch
@@ -73,10 +73,10 @@ class PerRank:
         return {self._name: file.getvalue()}
 
     def load_state_dict(self, state_dict: dict[str, bytes]) -> None:
-        """Restores what this rank saved.
+        """Restores the state that this rank saved.
 
         Raises:
-            ConfigError: the checkpoint holds nothing of this rank.
+            ConfigError: the checkpoint holds no state of this rank.
         """
         if self._name not in state_dict:
             raise ConfigError(

@@ -32,7 +32,7 @@ from thinwire.local_steps.runtime.state_dict import ORIGIN
 
 LOG = logging.getLogger("thinwire")
 OWN_STEPS = "own_steps"
-"""The key of the number of local steps since the last round, in such a file."""
+"""The key, in a rank's state file, of the number of local steps since the last round."""
 SAVED_BY = "saved_by"
 """The key of the worker's name in its group."""
 SAVED_POSITION = "saved_position"
@@ -50,7 +50,7 @@ def read_state(file: Path, with_values: bool = True) -> Any:
 
 
 def own_state(file: str) -> Any:
-    """Returns what a rank saved beside a trainer's checkpoint, or None if it cannot be read.
+    """Loads the state that a rank saved beside a trainer's checkpoint; None if it cannot be read.
 
     Args:
         file: a path or URL.
@@ -74,8 +74,8 @@ def resume_rounds(rounds: LocalSGD, file: str, others: Iterable[str] = ()) -> bo
     It sends nothing. Call it after the checkpoint's model was loaded, or before.
 
     Args:
-        rounds: what `attach` returned.
-        file: a path or URL, of this rank.
+        rounds: the object that `attach` returned.
+        file: the path or URL of this rank's state file.
         others: files of other ranks in that checkpoint; one of them serves if `file` is missing.
 
     Returns:
@@ -104,10 +104,10 @@ def load_own_state(
     """Loads a state that was saved beside a checkpoint, and returns True; or logs why it does not.
 
     Args:
-        rounds: what `attach` returned.
+        rounds: the object that `attach` returned.
         state: the content of `file`; None if it is missing.
-        file: for the log.
-        problem: why it does not belong to the checkpoint, as the end of a sentence.
+        file: the state file's name, for the log.
+        problem: why the state does not belong to the checkpoint, as the end of a sentence.
     """
     problem = "is missing" if state is None else problem or of_others(state, rounds)
     if state is None or problem:
@@ -139,7 +139,7 @@ def of_others(state: dict[str, Any], rounds: LocalSGD) -> str:
 
 
 def without_own_state(rounds: LocalSGD) -> str:
-    """Returns what becomes of a resumed rank whose saved rounds cannot be used."""
+    """Returns log text that says how a rank resumes if its saved state cannot be used."""
     if not rounds.worker.members.resumes_together:
         start = "this worker resumes from its group's model"
     elif rounds.worker.members.has_peers:
@@ -153,10 +153,10 @@ def without_own_state(rounds: LocalSGD) -> str:
 
 
 def run_in(files: Iterable[Path]) -> str:
-    """Returns what tells the run of a checkpoint from others, or "" if its files do not say.
+    """Returns the identifier of a checkpoint's run, or "" if its files do not record one.
 
     Args:
-        files: those of any ranks in it.
+        files: the state files of any ranks in the checkpoint.
     """
     for file in files:
         with suppress(OSError, KeyError, IndexError, ValueError):
@@ -169,8 +169,8 @@ def state_of(rounds: LocalSGD, of_trainer: object = None) -> dict[str, Any]:
     """Returns this rank's own state, as it is saved beside a trainer's checkpoint.
 
     Args:
-        rounds: what `attach` returned.
-        of_trainer: see `OF_TRAINER`; None for nothing.
+        rounds: the object that `attach` returned.
+        of_trainer: the trainer's own state (see `OF_TRAINER`); None to leave it out.
     """
     state, file = rounds.state_dict(), io.BytesIO()
     if of_trainer is not None and rounds.worker.members.fixed and rounds.worker.members.has_peers:
@@ -179,14 +179,14 @@ def state_of(rounds: LocalSGD, of_trainer: object = None) -> dict[str, Any]:
             tensor_file.save(of_trainer, file)
             state[OF_TRAINER] = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
     if LEARNED in state:
-        # The checkpoint's model is the agreed one, without local steps. So an older version, which
+        # The checkpoint's model is the global one, without local steps. So an older version, which
         # does not know the other keys, continues from that model, with all ranks in step.
         state |= {"local": 0, OWN_STEPS: state["local"]}
     return {**state, SAVED_BY: rounds.runner.group.name, SAVED_POSITION: rounds.position}
 
 
 def saved_position(file: Path, otherwise: int) -> int:
-    """Returns the run's position when a file of `write_own_state` was written, if it tells."""
+    """Returns the run's position saved in a file of `write_own_state`, or else `otherwise`."""
     with suppress(OSError, KeyError, ValueError):
         return int(read_state(file, with_values=False)[SAVED_POSITION])
     return otherwise
@@ -200,9 +200,9 @@ def own_folder(folder: str | Path, name: str, argument: str) -> Iterator[None]:
     overwrite and remove each other's files. Disks without locks, and URLs, are not checked.
 
     Args:
-        folder: is made if it does not exist.
-        name: this worker's.
-        argument: by which the program has named the folder.
+        folder: the checkpoint folder, which is created if it does not exist.
+        name: this worker's name, for the error message.
+        argument: the argument by which the program named the folder, for the error message.
 
     Raises:
         ConfigError: another worker writes its checkpoints there.
@@ -231,8 +231,8 @@ def write_own_state(file: Path, rounds: LocalSGD, of_trainer: object = None) -> 
 
     Args:
         file: a local path. If the process is killed while writing, there is no such file.
-        rounds: what `attach` returned.
-        of_trainer: see `OF_TRAINER`.
+        rounds: the object that `attach` returned.
+        of_trainer: the trainer's own state; see `OF_TRAINER`.
     """
     state = state_of(rounds, of_trainer)
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -246,8 +246,8 @@ def remove_own_state(file: Path, *beside: str) -> None:
     """Removes this rank's files from a checkpoint whose other files are on another disk.
 
     Args:
-        file: its own state.
-        beside: the names of its other files in that folder.
+        file: this rank's state file.
+        beside: the names of this rank's other files in that folder.
     """
     for name in (file.name, *beside):
         (file.parent / name).unlink(missing_ok=True)

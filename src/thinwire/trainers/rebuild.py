@@ -1,6 +1,6 @@
-"""What a trainer needs to resume, from ranks' own files, when the whole checkpoint is lost.
+"""Rebuilds the state that a trainer resumes from out of ranks' files, if its checkpoint is lost.
 
-A trainer writes its checkpoint on the first machine. But each worker's own files hold the agreed
+A trainer writes its checkpoint on the first machine. But each worker's own files hold the global
 weights, its optimizer's state, and the trainer's counters.
 """
 
@@ -32,7 +32,7 @@ class Rebuilt:
     Args:
         weights: the tensors that were trained, and buffers, by the keys of the model's state.
         optimizers: the state of each optimizer.
-        of_trainer: see `OF_TRAINER`.
+        of_trainer: the trainer's own state; see `OF_TRAINER`.
     """
 
     weights: dict[str, Tensor]
@@ -41,11 +41,11 @@ class Rebuilt:
 
 
 def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
-    """Returns what ranks' files of one checkpoint hold; None unless they hold one worker whole.
+    """Rebuilds a checkpoint from ranks' files; None unless they hold one worker's complete state.
 
     Args:
-        files: those that this rank sees.
-        model: the trainer's, which has the frozen weights.
+        files: the ranks' state files of one checkpoint that this rank sees.
+        model: the trainer's model, which has the frozen weights.
 
     Raises:
         ValueError: the files do not name the model's parameters, as with several optimizers.

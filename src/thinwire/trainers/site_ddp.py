@@ -1,7 +1,7 @@
 """Runs torch's `DistributedDataParallel` over the ranks of one site, inside a program's wrapper.
 
 The program's wrapper keeps its process group of all ranks, since scripts read their rank from it
-and sum their figures over it. Only its forward pass goes through the one here.
+and sum their metrics over it. Only its forward pass goes through the site's DDP.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TUNING = (
 )
 """DDP's arguments that tune its all-reduce."""
 FLAGS = ("find_unused_parameters", "gradient_as_bucket_view", "static_graph")
-"""Those that do so, too, and that a wrapper shows as attributes."""
+"""DDP's further arguments that tune its all-reduce, and that a wrapper exposes as attributes."""
 
 # `thinwire run` replaces the methods of torch's class, but only after it has imported this.
 _Unchanged: Any = type(
@@ -55,14 +55,14 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
     """Averages gradients over the ranks of a site; an evaluation sends nothing.
 
     Unlike DDP it follows parameters that are frozen or unfrozen later. The ranks hold equal weights
-    already, so it is made without a message.
+    already, so constructing it broadcasts none.
 
     Args:
         module: the model.
-        site: its ranks.
-        arguments: DDP's, apart from those about devices and ranks.
-        outer: the program's wrapper, whose `no_sync()` and other flags count; None if the program
-            gets this one.
+        site: the ranks over which gradients are averaged.
+        arguments: DDP's arguments, apart from the ones about devices and ranks.
+        outer: the program's wrapper, whose `no_sync()` and other flags apply; None if the program
+            uses this object directly.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         if trains != before:
             self._make_reducer(trains, arguments)
         if outer is not None and hasattr(type(outer), KEEPS_GRADIENTS):
-            outer.reducer = self.reducer  # Lightning calls it where a module optimizes by hand.
+            outer.reducer = self.reducer  # Lightning calls it under manual optimization.
         return True
 
     def _make_reducer(self, trains: list[bool], arguments: dict[str, Any]) -> None:
@@ -139,12 +139,12 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
 
 
 def put_inside(wrapper: Any, site: Site, tuning: Mapping[str, Any] | None = None) -> None:
-    """Makes a program's wrapper average gradients in a site that thinwire has formed; else nowhere.
+    """Makes a program's wrapper average gradients in a site, only if thinwire formed that site.
 
     Args:
-        wrapper: one whose forward pass is thinwire's.
-        site: this rank's.
-        tuning: DDP's arguments among `TUNING`; None for the wrapper's size of buckets.
+        wrapper: a DDP wrapper whose forward pass thinwire has replaced.
+        site: this rank's site.
+        tuning: DDP's arguments among `TUNING`; None to use the wrapper's gradient bucket size.
     """
     held = inside_of(wrapper)
     if not site.formed:
@@ -163,7 +163,7 @@ def inside_of(wrapper: nn.Module) -> SiteDDP | None:
 
 
 def average_others(params: Iterable[Tensor], wrappers: Sequence[Any], site: Site) -> list[Any]:
-    """Averages in a site the gradients of those parameters that no wrapper covers; returns hooks.
+    """Averages in a site the gradients of the parameters that no wrapper covers; returns the hooks.
 
     A trainer's rounds share all that its optimizer steps, such as the weights of a loss.
     """

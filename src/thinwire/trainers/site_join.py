@@ -1,8 +1,8 @@
 """`join()` inside a site: a rank that has run out of inputs follows the ranks that have not.
 
 It answers DDP's collectives, as under DDP. But it also exchanges a part of the model in each round,
-so after every step it receives the weights, and counts the step. So does a rank that has skipped
-a step alone. A `BlockHook` begins and ends the block.
+so after every step it receives the weights, and counts the step. So does a rank that alone has
+skipped a step. A `BlockHook` begins and ends the block.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.values import broadcast_value
 
 DONE, FORWARD, FIRST_STEP = 0, 1, 1 << 20
-"""What a rank tells its site: it has no inputs left, or what it does next. The highest counts."""
+"""The action codes that a rank reports to its site: out of inputs, a forward pass, or the first
+step. The highest code among the ranks wins."""
 STEP = FIRST_STEP - 1
-"""It has stepped the first optimizer; one less for each further one."""
+"""The action code for a step of the first optimizer; it is one less for each further optimizer."""
 COUNTS = 3
-"""The most numbers that `SkippedSteps.counts` returns."""
+"""The maximum length of the list that `SkippedSteps.counts` returns."""
 NO_STEP = (
     "this rank has taken no step inside join(), so it has no rounds in which to follow the others. "
     "Give every rank at least one batch"
@@ -40,13 +41,20 @@ SEVERAL_MODELS = (
     "many batches, as a DistributedSampler does"
 )
 OPEN_BLOCKS: list[SiteJoin] = []
-"""The blocks that this process is in."""
+"""The `join()` blocks that this process is in."""
 _FOLLOWED: WeakSet[HookedRounds] = WeakSet()
 """Rounds in which a rank has missed a step. Its scheduler or its `GradScaler` may lag for good."""
 
 
 class SiteAction(NamedTuple):
-    """What a site does next, a global rank that does it, whether others do not, and its counts."""
+    """The next action of a site, as its ranks have agreed on it.
+
+    Attributes:
+        what: the highest action code that a rank reported.
+        source: a global rank that takes this action.
+        uneven: whether some other rank reported another action.
+        counts: the maximum over the ranks of their `SkippedSteps.counts`.
+    """
 
     what: int
     source: int
@@ -68,7 +76,7 @@ class SiteJoin:
 
     Attributes:
         has_idle_ranks: whether some rank had run out of inputs at the last forward pass.
-        is_idle: whether this one had.
+        is_idle: whether this rank had run out of inputs then.
         is_amid_step: whether some rank has run a forward pass since the last step.
     """
 
@@ -96,11 +104,14 @@ class SiteJoin:
         self.has_idle_ranks = self._follow_until(FORWARD).uneven
 
     def first_step_begins(self) -> None:
-        """Tells them that rounds are made, which they cannot do without a step of their own."""
+        """Tells the ranks without inputs that rounds are being set up.
+
+        They cannot set up rounds without a step of their own.
+        """
         self._tell(FIRST_STEP)
 
     def stepped(self, rounds: HookedRounds) -> None:
-        """Sends them the weights after a local step."""
+        """Sends the weights after a local step to the ranks without inputs."""
         told = self._follow_until(STEP - self.rounds().index(rounds), rounds.skips.counts())
         if told.uneven or rounds in _FOLLOWED:
             self._send_rates(rounds, told.source)
@@ -133,7 +144,7 @@ class SiteJoin:
                 divide_by_all_ranks(self.ddp, self._work)
 
     def _follow_until(self, what: int, counts: Sequence[int] = ()) -> SiteAction:
-        """Follows what other ranks do before this one's next pass or step."""
+        """Follows the other ranks' passes and steps until the site's next action is `what`."""
         while (told := self._tell(what, counts)).what != what:
             if told.what == FORWARD:
                 self.is_idle = self.has_idle_ranks = True
@@ -144,7 +155,7 @@ class SiteJoin:
             if told.what == FIRST_STEP or not self.rounds():
                 raise ConfigError(NO_STEP)
             rounds = self.rounds()[STEP - told.what]
-            # Its own scheduler has stopped, but weight decay is counted by the rate.
+            # This rank's scheduler has stopped, but weight decay depends on the learning rate.
             with _with_rates(rounds.inner, self._send_rates(rounds, told.source)):
                 rounds.follow_step(partial(self._send_step, rounds, told))
         return told
@@ -181,7 +192,7 @@ class SiteJoin:
     def _send_moments(self, rounds: HookedRounds, source: int) -> None:
         """Gives all ranks the state of the optimizer that has taken the last step.
 
-        With their own they would take different steps in the next epoch.
+        With their own optimizer states the ranks would take different steps in the next epoch.
         """
         state, sends = rounds.inner.state, dist.get_rank() == source
         for _, p in rounds.worker.named:

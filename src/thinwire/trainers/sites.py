@@ -37,13 +37,13 @@ _LOGGED: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
 
 
 def check_size(size: int | None) -> None:
-    """Raises a ConfigError if this is no value of `ranks_per_worker`."""
+    """Raises a ConfigError if `size` is not a valid `ranks_per_worker`."""
     if size is not None:
         whole("thinwire", ARGUMENT, size, 1, 1 << 20)
 
 
 def process_group_of(group: Any) -> dist.ProcessGroup | None:
-    """Returns the process group in what `LocalSGD` takes as `group=`; None if there is none."""
+    """Returns the process group inside a `group=` argument of `LocalSGD`; None if there is none."""
     if isinstance(group, Group) or ranks_across(group) is None:
         return None
     while isinstance(group, (Paced, Private)):
@@ -52,7 +52,7 @@ def process_group_of(group: Any) -> dist.ProcessGroup | None:
 
 
 def description(size: int | None) -> list[Any]:
-    """Returns what the other ranks need to know of this one to form sites, as JSON."""
+    """Returns this rank's machine and `ranks_per_worker` as JSON, for ranks to form sites."""
     return [here(), size]
 
 
@@ -61,15 +61,15 @@ def with_sites(
 ) -> dict[str, Any]:
     """Returns the arguments of `LocalSGD` with `site` and `group` of this rank's machine.
 
-    They stay as they are where each rank is a worker. All ranks of the group must call this.
+    The arguments stay unchanged if each rank is a worker. All ranks of the group must call this.
 
     Args:
-        settings: as `LocalSGD` takes them.
-        size: the ranks of each worker; None for those of a machine.
+        settings: the arguments of `LocalSGD`.
+        size: the number of ranks per worker; None for the ranks of one machine.
         described: each rank's `description`, if the ranks have exchanged them already.
 
     Raises:
-        ConfigError: the ranks cannot be divided so; on every rank.
+        ConfigError: the ranks cannot be divided into such workers; raised on every rank.
     """
     check_size(size)
     group = process_group_of(settings.get("group"))
@@ -110,11 +110,11 @@ def divided(machines: Sequence[int], size: int | None) -> list[list[int]]:
 
     Args:
         machines: the machine of each rank.
-        size: the ranks of each worker; None for the most that fit every machine evenly, and for 1
-            on a single machine, which would else have nobody to run rounds with.
+        size: the number of ranks per worker. None chooses the most that divide every machine's
+            ranks evenly, or 1 on a single machine, which would otherwise have no peer for rounds.
 
     Raises:
-        ConfigError: the ranks make no two or more workers of this size.
+        ConfigError: the ranks do not form two or more workers of this size.
 
     Example:
         >>> divided((0, 1, 0, 1), None), divided((0, 0), None)

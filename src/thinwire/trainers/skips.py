@@ -1,7 +1,7 @@
 """Finds the steps that a script has skipped, as for a gradient that is not finite.
 
-Under DDP all ranks skip such a step. Here one does, and it must count the step all the same: else
-its rounds would come later than the others', and it would evaluate and save another model.
+Under DDP all ranks skip such a step. Here only one rank does, and it must still count the step, or
+its rounds would come later than the other ranks', and it would evaluate and save another model.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from thinwire.local_steps.worker.site import is_sharded
 class SkippedSteps:
     """Counts gradients of the wrapped model that were cleared although no optimizer has stepped.
 
-    Some scripts clear gradients in every step, as SAM does. Only those beyond that number count.
+    Some scripts clear gradients in every step, as SAM does. Only clears beyond that number count.
 
     It counts nothing until `watch` is called.
 
     Attributes:
         passes: counts the backward passes outside `no_sync()`, which all ranks of a site run.
-        samples: those of the forward passes since the last round, where somebody counts them.
+        samples: the samples in the forward passes since the last round, if a caller counts them.
     """
 
     _steps: ClassVar[int] = 0
@@ -70,7 +70,7 @@ class SkippedSteps:
             self.passes += self._syncs
 
     def counts(self) -> list[int]:
-        """Returns what it has counted, for `take` on a rank that has not run these passes."""
+        """Returns the counters, to pass to `take` on a rank that has not run these passes."""
         return [self.passes, -1 if self._cleared is None else self._cleared, self.samples]
 
     def take(self, passes: int, cleared: int, samples: int) -> None:

@@ -40,7 +40,7 @@ class StepCall(NamedTuple):
         return found and StepCall(threading.get_ident(), id(found), found.f_code)
 
     def is_running(self) -> bool:
-        """Returns whether it has neither returned nor raised."""
+        """Returns whether this call of `step` has neither returned nor raised."""
         frame: FrameType | None = sys._getframe(1)
         if threading.get_ident() != self.thread:
             return True  # Only its own thread may end a step.
@@ -57,13 +57,13 @@ def is_in_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def wrappers_around(optimizer: torch.optim.Optimizer) -> list[Any]:
-    """Returns the optimizers, such as Lookahead, whose `step` has called this one's."""
+    """Returns the wrapper optimizers, such as Lookahead, whose `step` is calling `optimizer`."""
     found: list[Any] = [optimizer]
     for each in steppers():
         holds = any(held is found[-1] for held in getattr(each, "__dict__", {}).values())
         # A trainer's `step` holds its optimizer, too, but also runs the forward pass.
         optimizes = hasattr(each, "param_groups") or hasattr(each, "zero_grad")
-        # The trainers' own wrappers keep no weights, and may run a whole training step in theirs.
+        # The trainers' own wrappers keep no weights, and their `step` may run a full training step.
         theirs = any(k.__module__.partition(".")[0] in PLUGGED_IN for k in type(each).__mro__)
         if holds and optimizes and not (theirs or isinstance(each, torch.nn.Module)):
             found.append(each)

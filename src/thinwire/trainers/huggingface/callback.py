@@ -1,17 +1,17 @@
 """Rounds in Hugging Face's `Trainer`: `Trainer(..., callbacks=[ThinwireCallback(**preset)])`.
 
 Under `torchrun` the trainer wraps the model in DistributedDataParallel by itself. `attach` stops
-that wrapper from sending gradients between workers; each machine is one.
+that wrapper from sending gradients between workers; each machine is one worker.
 
 Between two rounds each rank's parameters hold local steps of its own. But the trainer and other
-callbacks evaluate and save the model that all ranks agree on: each rank has it already, so this
-takes no round, and training then continues with exactly the same numbers. A trainer also saves,
-logs and evaluates outside of callback events, so `ThinwireCallback` wraps these methods of the
-trainer during training:
+callbacks evaluate and save the global model: each rank has it already, so this takes no round, and
+training then continues with exactly the same numbers. A trainer also saves, logs and evaluates
+outside of callback events, so `ThinwireCallback` wraps these methods of the trainer during
+training:
 
-    training_step      what is evaluated outside of it is the agreed model (`Evaluation`)
-    evaluate, predict  the same, from their first line on
-    _save_checkpoint   saves the agreed model, and beside it each rank's own state (`OwnFiles`)
+    training_step      evaluations outside of this method use the global model (`Evaluation`)
+    evaluate, predict  use the global model from their first line on
+    _save_checkpoint   saves the global model, and beside it each rank's own state (`OwnFiles`)
     log                adds rounds and bytes for TensorBoard, W&B and all others
 """
 
@@ -61,20 +61,20 @@ AVERAGES_TOKENS = "average_tokens_across_devices"
 class ThinwireCallback:
     """Makes a `Trainer` take H local steps between compressed rounds.
 
-    The trainer evaluates, saves and returns the model that all ranks agree on. Each rank's own
-    state is in the trainer's checkpoints, as `thinwire-RANK.pt`, and `resume_from_checkpoint` loads
-    it. The trainer's logs show the number of rounds, and the bytes that this rank has sent.
+    The trainer evaluates, saves and returns the global model. Each rank's own state is in the
+    trainer's checkpoints, as `thinwire-RANK.pt`, and `resume_from_checkpoint` loads it. The
+    trainer's logs show the number of rounds, and the bytes that this rank has sent.
 
     Args:
         reorder: in a bucket, a quorum or a hub, whether this worker reads the training data in an
             order of its own, and has its own seed for dropout; see `thinwire.own_order`.
-        follow: there, whether it skips the steps that the run has taken without it, so that it has
-            the others' learning rate and ends with them.
+        follow: in the same setups, whether this worker skips the steps that the run has taken
+            without it, so that it has the other workers' learning rate and ends with them.
         settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...; and `ranks_per_worker`,
             how many ranks are one worker, with DDP among them: by default those of a machine.
 
     Attributes:
-        rounds: what `thinwire.attach` returned, from the beginning of training on.
+        rounds: the object that `thinwire.attach` returned, from the beginning of training on.
 
     Example:
         >>> import thinwire as tw
@@ -102,7 +102,7 @@ class ThinwireCallback:
         self.prepare(calling_trainer(self))
 
     def prepare(self, trainer: Any) -> None:
-        """Does what `on_init_end` does, for a trainer that gets this callback later."""
+        """Sets up a trainer like `on_init_end`; call it if this callback is added afterwards."""
         train_together(trainer, self._settings.get("group"))
         # A search of hyperparameters creates new accelerators from the arguments.
         for loading in (trainer.accelerator.dataloader_config, trainer.args.accelerator_config):
@@ -116,7 +116,7 @@ class ThinwireCallback:
         """Attaches to the optimizer that the trainer has made.
 
         Raises:
-            ConfigError: this version of transformers does not show it.
+            ConfigError: this version of transformers does not pass the model or the optimizer.
         """
         if missing := [name for name in ("model", "optimizer") if given.get(name) is None]:
             version = getattr(sys.modules.get("transformers"), "__version__", "of this version")
@@ -129,7 +129,7 @@ class ThinwireCallback:
         # trainer looks for a batch size that fits, and starts again with the same optimizer.
         self._to_undo.close()
         trainer = calling_trainer(self)
-        # Both before the first message to other workers.
+        # Both calls must come before the first message to other workers.
         checkpoint = resumed_checkpoint(self) if state.global_step else None
         check_saving(trainer)
         share = share_of(self._settings.get("group"))
@@ -139,7 +139,7 @@ class ThinwireCallback:
         if "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy):
             check_same_steps("batches in an epoch", _length(given.get("train_dataloader")))
         trained = with_other_parameters(given["model"], given["optimizer"])
-        # Both are done below: this callback knows the training data and the scheduler.
+        # Reordering and following are done below: this callback knows the data and the scheduler.
         self.rounds = PluggedIn(
             trained, given["optimizer"], reorder=False, follow=False, **self._settings
         )
@@ -163,7 +163,7 @@ class ThinwireCallback:
             self._pace.skip(control)
             self._pace.set_rate()
             if state.global_step >= state.max_steps:
-                # The trainer looks whether it must stop only after a step, or without a batch.
+                # The trainer checks whether it must stop only after a step, or without a batch.
                 control.should_training_stop = True
                 self._wrap(trainer, "get_batch_samples", lambda *_, **__: ([], None))
         self.rounds.runner.expect_end(state.max_steps - state.global_step)
@@ -228,7 +228,7 @@ class ThinwireCallback:
         )
         if getattr(trainer.args, AVERAGES_TOKENS, False):
             # The trainer would count the tokens of all ranks at every step, and scale its loss for
-            # gradients that are then averaged. Those of local steps are not.
+            # gradients that are then averaged. The gradients of local steps are not averaged.
             self._to_undo.enter_context(replaced(trainer.args, AVERAGES_TOKENS, False))
         # This callback is called last, to see what others have requested at the same event. The
         # list is new, since the trainer is going through the old one right now.

@@ -81,7 +81,7 @@ def same_checkpoint(trainer: Any, given: str | Path | bool | None, group: object
     All ranks must call it. Files that a rank lacks are copied into its `output_dir`.
 
     Args:
-        trainer: before it trains.
+        trainer: the trainer, before it trains.
         given: this rank's `resume_from_checkpoint`.
         group: as `LocalSGD` takes it.
     """
@@ -170,14 +170,14 @@ def _rebuild(trainer: Any) -> Path | None:
 
 
 class OwnFiles:
-    """This rank's own states, each in a checkpoint folder of the trainer's.
+    """Manages this rank's own state files in the trainer's checkpoint folders.
 
     The trainer removes old checkpoints where it writes them: on the first machine, or on a disk
     that machines share. Elsewhere each rank removes its own files, by the same rules.
 
     Args:
         args: the trainer's `TrainingArguments`.
-        state: the trainer's.
+        state: the trainer's `TrainerState`.
     """
 
     def __init__(self, args: Any, state: Any) -> None:
@@ -196,12 +196,12 @@ class OwnFiles:
         return Path(checkpoint, self._name)
 
     def write(self, run: Path, rounds: Attached, scheduler: Any) -> None:
-        """Writes the state into the checkpoint that the trainer has just written.
+        """Writes this rank's state into the checkpoint that the trainer has just written.
 
         Args:
-            run: the folder of its checkpoints.
+            run: the folder of the trainer's checkpoints.
             rounds: the rounds to save.
-            scheduler: the trainer's.
+            scheduler: the trainer's learning-rate scheduler.
         """
         self._run = run
         # Before the new one is written: if this rank is killed now, all ranks still have one.
@@ -213,7 +213,7 @@ class OwnFiles:
         write_own_state(file, rounds, of_trainer)
 
     def remove_old(self, ended: bool = False) -> None:
-        """Removes what `save_total_limit` no longer allows, where the trainer does not.
+        """Removes this rank's files beyond `save_total_limit`, where the trainer does not.
 
         Args:
             ended: whether training has ended. If only one checkpoint is allowed, the trainer then

@@ -1,4 +1,4 @@
-"""What a trainer itself sends between ranks: stops what it can, and names the rest."""
+"""Stops a trainer's own traffic between ranks where possible, and warns about the rest."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ def name_waits(trainer: Any) -> Iterator[None]:
 class LocalSteps:
     """Keeps a trainer's steps from waiting for other ranks.
 
-    TRL's trainers collect figures for their logs from all ranks, several times a step. Here they
-    get only this rank's own. What other code sends in a step may be part of its loss, also in a
-    subclass of these trainers. So it is still sent, with a warning.
+    TRL's trainers gather metrics for their logs from all ranks, several times a step. Here they get
+    only this rank's values. Values that other code sends in a step may be part of its loss, also in
+    a subclass of these trainers. So those are still sent, with a warning.
 
     Args:
         trainer: the trainer, when it begins to train.
-        rounds: attached to its optimizer.
+        rounds: the `LocalSGD` that is attached to the trainer's optimizer.
     """
 
     def __init__(self, trainer: Any, rounds: Attached) -> None:
@@ -84,7 +84,7 @@ class LocalSteps:
             return compute(model, *args, **kwargs)
 
     def _collect(self, collect: Callable[..., Any], value: Any, *args: Any, **named: Any) -> Any:
-        """Returns a figure for the logs as it is, and collects any other value from all ranks."""
+        """Returns a logged metric unchanged, and collects any other value from all ranks."""
         if sys._getframe(1).f_globals.get("__name__") not in ONLY_FOR_LOGS:
             return collect(value, *args, **named)
         if self._warns and not self._warned_of_logs:
@@ -103,11 +103,11 @@ class LocalSteps:
 
 
 def what_remains(trainer: Any, rounds: Attached) -> list[str]:
-    """Returns warnings about what the trainer itself still sends, each with a way to stop it.
+    """Returns warnings about the traffic that the trainer still causes, each with a way to stop it.
 
     Args:
         trainer: the trainer, when it begins to train.
-        rounds: attached to its optimizer.
+        rounds: the `LocalSGD` that is attached to the trainer's optimizer.
     """
     args, found = trainer.args, []
     # thinwire's own wrapper sends only what differs.

@@ -1,4 +1,4 @@
-"""What must hold before a fit begins."""
+"""Checks of a Lightning module's optimizers before a fit begins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a fit is: whether it has taken its last step, and whether the run is ahead of it."""
+"""A fit's progress: whether it has taken its last step, and whether the run is ahead of it."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from thinwire.base.warning import warn
 from thinwire.trainers.follow import Skipper, advance
 
 NEVER = 1 << 62
-"""With this frequency Lightning leaves a scheduler alone."""
+"""A scheduler frequency so large that Lightning never steps the scheduler."""
 
 
 class Pace:
     """Makes a trainer skip the steps that the run has taken without it.
 
-    The trainer's `global_step` jumps, and its epochs stay its own. So once it has skipped steps,
-    the end by `max_epochs` and the schedulers that go by epochs follow `global_step`, too.
+    The trainer's `global_step` jumps, but its epoch count does not. So once it has skipped steps,
+    the end by `max_epochs` and the per-epoch schedulers follow `global_step`, too.
 
     Args:
-        trainer: Lightning's, when it begins to train.
-        skipper: knows where the run is.
+        trainer: the Lightning trainer, when it begins to train.
+        skipper: tells how many steps the trainer is behind the run.
 
     Attributes:
         total: the step after which the fit ends; infinite if that is not known.
@@ -102,7 +102,7 @@ def last_step(trainer: Any) -> float:
 
 
 def _passed(before: int, after: int, every: float) -> int:
-    """Returns how many multiples of a number lie after one step, up to another."""
+    """Returns how many multiples of `every` lie in the range (before, after]."""
     return int(after // every - before // every)
 
 

@@ -63,18 +63,18 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     With several machines the ranks of each are one worker, with DDP among them.
 
-    Validation, tests and checkpoints use the model that all ranks agree on, without a round for
-    that. Each rank's own state is in a file beside the checkpoint, `FILE.thinwire-RANK`, and is
-    found again through `ckpt_path`.
+    Validation, tests and checkpoints use the global model, without running a round for that. Each
+    rank's own state is in a file beside the checkpoint, `FILE.thinwire-RANK`, and is found again
+    through `ckpt_path`.
 
     Args:
         process_group_backend: as for `DDPStrategy`.
         reorder: in a bucket, a quorum or a hub, whether this worker reads the training data in an
             order of its own, and has its own seed for dropout; see `thinwire.own_order`.
-        follow: there, whether it skips the steps that the run has taken without it, so that it has
-            the others' learning rate and ends with them.
+        follow: in the same setups, whether this worker skips the steps that the run has taken
+            without it, so that it has the other workers' learning rate and ends with them.
         settings: as for `LocalSGD`: a preset, `group`, `late`, ...; `ranks_per_worker`, for workers
-            of so many ranks in place of machines; and DDP's arguments, such as `static_graph`.
+            of that many ranks in place of machines; and DDP's arguments, such as `static_graph`.
 
     Attributes:
         rounds: for each optimizer of the last fit, the object that `thinwire.attach` returned, with
@@ -107,7 +107,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     def configure_rounds(
         self, settings: dict[str, Any], reorder: bool = True, follow: bool = True
     ) -> None:
-        """Sets all that this class adds to a `DDPStrategy`."""
+        """Initializes all attributes that this class adds to a `DDPStrategy`."""
         self._settings, self._reorders, self._follows = dict(settings), reorder, follow
         self._size = resolve_ranks(self._settings.pop(ARGUMENT, None))
         self._of_fit = self._settings
@@ -214,7 +214,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         return dataloader
 
     def on_train_start(self) -> None:
-        """Starts at the run's position; makes averages of callbacks follow the agreed model."""
+        """Starts at the run's position; makes callbacks' weight averages track the global model."""
         trainer = self._trainer
         check_same_steps("steps to take", last_step(trainer))
         self._averages.follow(self.rounds, self.lightning_module, trainer.callbacks)
@@ -280,11 +280,11 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         self._folders.close()
         self._trains, self._stop, self._pace = False, None, None
 
-    # The model that all ranks agree on.
+    # The global model.
 
     @contextmanager
     def agreed_model(self) -> Iterator[None]:
-        """Puts the model that all ranks agree on into the module during a `with` block.
+        """Puts the global model into the module during a `with` block.
 
         Use it in your own callbacks that read the model between two rounds; nothing is sent.
         """
@@ -294,7 +294,10 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             yield
 
     def agree(self) -> None:
-        """Runs a round for each optimizer with steps since its last one; call it on all ranks."""
+        """Runs a round for each optimizer that has stepped since its last round.
+
+        Call it on all ranks.
+        """
         for rounds in self.rounds:
             if rounds.worker.ahead:
                 rounds.sync()
@@ -319,7 +322,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         """Runs a closing round if the last batch has ended an epoch that deserves one."""
         trainer = self._trainer
         batches = trainer.num_training_batches
-        # Only with a number of epochs has `on_train_start` checked that all ranks' are equal.
+        # `on_train_start` has checked that all ranks' epochs are equal only if their number is set.
         is_common = trainer.max_steps == -1 and trainer.max_epochs != -1 and math.isfinite(batches)
         if is_common and trainer.is_last_batch and self._shown is None:
             steps = math.ceil(batches / trainer.accumulate_grad_batches)
@@ -328,7 +331,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
                     rounds.sync()
 
     def show_agreed(self) -> None:
-        """Puts the model that all ranks agree on into the module, until `hide_agreed`."""
+        """Puts the global model into the module, until `hide_agreed`."""
         if self._trains and self._shown is None:
             self.finish_if_last()
             self._shown = ExitStack()
@@ -354,7 +357,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     # Checkpoints, and each rank's own files beside them.
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Returns the state of the model that all ranks agree on; the trainer calls it on all."""
+        """Returns the state of the global model; the trainer calls this on all ranks."""
         self.finish_if_last()
         with self.agreed_model():
             state: dict[str, Any] = super().lightning_module_state_dict()
@@ -413,7 +416,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             shutil.rmtree(self._received, ignore_errors=True)
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
-        """Waits for all ranks; then each links or removes its files as rank 0 did checkpoints."""
+        """Waits for all ranks; then each links or removes its files to match the checkpoints."""
         with self._waiting("barrier"):
             super().barrier(*args, **kwargs)
         if not self._trains or self._trainer.interrupted:
@@ -430,17 +433,17 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     # Methods in which all ranks wait for each other.
 
     def reduce(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
+        """Calls `DDPStrategy.reduce`, and logs a long wait."""
         with self._waiting("reduce"):
             return super().reduce(*args, **kwargs)
 
     def broadcast(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
+        """Calls `DDPStrategy.broadcast`, and logs a long wait."""
         with self._waiting("broadcast"):
             return super().broadcast(*args, **kwargs)
 
     def all_gather(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
+        """Calls `DDPStrategy.all_gather`, and logs a long wait."""
         with self._waiting("all_gather"):
             return super().all_gather(*args, **kwargs)
 
@@ -449,7 +452,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
 
 class First:
-    """Runs before all other callbacks, so that they see the model that all ranks agree on.
+    """A callback that runs before all others, so that they see the global model.
 
     Args:
         strategy: the trainer's strategy.
@@ -460,7 +463,7 @@ class First:
         self._strategy = strategy
 
     def on_validation_start(self, *_: Any) -> None:
-        """Puts the agreed model into the module, until the strategy's `on_validation_end`."""
+        """Puts the global model into the module, until the strategy's `on_validation_end`."""
         self._strategy.show_agreed()
 
     def on_train_batch_end(self, *_: Any) -> None:
