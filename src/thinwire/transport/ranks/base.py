@@ -79,7 +79,7 @@ class CommStep:
 
 @dataclass(frozen=True)
 class AllReduceOp:
-    """A sum of this vector over all ranks by the engine's own all-reduce, in whatever order.
+    """A request to sum a vector over all ranks with the backend's all-reduce, in any order.
 
     The transport owns the vector from then on, and may write the sum into it.
     """
@@ -88,7 +88,7 @@ class AllReduceOp:
 
 
 GroupOp = CommStep | AllReduceOp
-"""What can be requested of the ranks of a group."""
+"""A request to the ranks of a group: frames to exchange, or an all-reduce."""
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ CommOp = GroupOp | SiteOp
 """The requests that a round yields."""
 
 CommResult = list[Bytes] | Tensor
-"""The answers sent back into it: the frames of a `CommStep`, or the sum of an `AllReduceOp`."""
+"""The answers that a round gets back: the frames of a `CommStep`, or an `AllReduceOp`'s sum."""
 
 CommCoroutine = Generator[CommOp, CommResult, R]
 """Code that communicates: it yields requests, receives their answers, and returns an R."""

@@ -22,22 +22,22 @@ from thinwire.errors import ALL, RoundTimeout
 R = TypeVar("R")
 Store: Any = getattr(dist, "Store", object)  # Not every build of torch has it.
 PAUSES = (0.002, 0.1)
-"""Seconds between two reads of a board: at first, and at most."""
+"""Seconds between two reads of a board: the initial pause, and the maximum."""
 NEVER = "-"
-"""No board holds this."""
+"""A value that no board holds, so that `compare_set` with it only reads the board."""
 ANSWERS_IN = 5.0
-"""Seconds that a sound store may take for a request, however short a deadline is."""
+"""Seconds that a healthy store may take for a request, however short a deadline is."""
 
 
 class Board:
     """Entries that ranks post under one key of a store; of two with one name, the later counts.
 
     Args:
-        store: the store that all share.
+        store: the store that all ranks share.
         key: the board's key.
 
     Attributes:
-        entries: what this rank has posted and read so far, by name.
+        entries: the entries that this rank has posted and read so far, by name.
     """
 
     def __init__(self, store: Any, key: str) -> None:
@@ -76,8 +76,8 @@ class BoardStore(Store):  # type: ignore[misc]
     """A board as the store through which the ranks of a new Gloo group exchange their addresses.
 
     Args:
-        board: a new one.
-        prefix: tells this group's entries from those of others on the board.
+        board: a new board.
+        prefix: distinguishes this group's entries from other groups' entries on the board.
         timeout: how long to wait for an entry.
     """
 
@@ -86,11 +86,11 @@ class BoardStore(Store):  # type: ignore[misc]
         self._board, self._prefix, self._seconds = board, prefix, timeout.total_seconds()
 
     def set(self, key: str, value: Any) -> None:
-        """Posts bytes."""
+        """Posts bytes on the board under `key`."""
         self._board.post(self._prefix + key, bytes(value).hex())
 
     def get(self, key: str) -> bytes:
-        """Returns the bytes that a rank has posted, once it has."""
+        """Waits until a rank has posted `key`, and returns its bytes."""
         found = self._board.until(lambda entries: entries.get(self._prefix + key), self._seconds)
         if found is None:
             raise RuntimeError(f"timed out while waiting for the address {key} of a rank")
@@ -103,10 +103,10 @@ class BoardStore(Store):  # type: ignore[misc]
 
 
 class Impatient:
-    """A store whose requests end at a deadline; torch's wait for as long as their line is dead.
+    """A store whose requests end at a deadline; torch's stores wait for as long as a link is dead.
 
     Args:
-        store: the store that all share.
+        store: the store that all ranks share.
         hard: seconds after which a request raises a `RoundTimeout`.
     """
 
@@ -124,7 +124,7 @@ class Impatient:
 
 
 def in_thread(call: Callable[..., R], *arguments: Any) -> Future[R]:
-    """Runs a call in a daemon thread; an executor's threads would hold a program that ends."""
+    """Runs a call in a daemon thread; an executor's threads would keep the program from exiting."""
     future: Future[R] = Future()
 
     def run() -> None:
@@ -146,19 +146,19 @@ def meet(
     own: Any = None,
     awaits: Callable[[int], None] = lambda rank: None,
 ) -> tuple[str, list[Any]]:
-    """Returns a name on which exactly the ranks of this meeting agree, and what each has brought.
+    """Runs a rendezvous; returns a name that only its ranks share, and each rank's `own` value.
 
     The store may hold entries of earlier meetings, and of workers that have stopped. So rank 0
     invites the others under its new name, and each answers with its own. If rank 0 repeats that
     name, the invitation was not left over.
 
     Args:
-        store: the store that all share.
+        store: the store that all ranks share.
         rank: this rank.
         N: the number of ranks.
-        name: one that nobody has used before.
+        name: a name that nobody has used before.
         timeout: how long to wait for all ranks.
-        own: what this rank brings, as JSON.
+        own: this rank's contribution, as JSON.
         awaits: called with a rank that has not come yet.
 
     Raises:

@@ -6,7 +6,7 @@ other runs, whose rounds may come in another order, and nothing that the program
 it times out, only this run's connections close. Such a group costs a socket for each other rank and
 some round trips, and ends with the run: torch keeps no reference to it.
 
-It is always Gloo's. Beside another engine the ranks meet in the store, and each listens at its
+It is always a Gloo group. With another backend the ranks meet in the store, and each listens at its
 address towards the master: Gloo's own choice, the host's name, is loopback on many machines.
 """
 
@@ -44,17 +44,17 @@ if TYPE_CHECKING:
 
 
 MEETING = 0x74770000
-"""The tag of the few bytes with which ranks meet in the given group; a program hardly uses it."""
+"""The tag of the few bytes with which ranks meet in the given group; programs rarely use it."""
 NAME = 8
-"""Bytes of a run's name, and of its number."""
+"""The size in bytes of a run's name, and of its number."""
 MARK = 0xA7A7
-"""Starts a run's name. Releases that connect in another way choose all of its bytes at random."""
+"""The prefix of a run's name. Releases that connect in another way choose all bytes at random."""
 GLANCE = 0.25
 """Seconds between two checks whether the others can still come."""
 LATE = 5.0
 """Seconds after which the log names the rank that this one waits for."""
 NCCL_DEFAULT, DEFAULT = timedelta(minutes=10), timedelta(minutes=30)
-"""torch's timeouts for NCCL and for other engines, where a program gives none."""
+"""The timeouts that torch uses for NCCL and for other backends, if a program gives none."""
 
 _SUMS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 _MAKING: WeakKeyDictionary[Any, Progress] = WeakKeyDictionary()
@@ -111,7 +111,7 @@ def own_group(
 
 
 def group_of(given: dist.ProcessGroup | DeviceMesh | None) -> dist.ProcessGroup | None:
-    """Returns the given process group, or that of a mesh of one dimension.
+    """Returns the given process group, or the process group of a one-dimensional `DeviceMesh`.
 
     Raises:
         ConfigError: the mesh has more dimensions, or this rank is not in it.
@@ -138,7 +138,7 @@ def nccl_beside(given: Any, name: str) -> Any:
 
     Args:
         given: a process group that torch knows; the new one ends with it.
-        name: a new one, on which all ranks agree. torch's `new_group` would choose it by how many
+        name: a new name, on which all ranks agree. torch's `new_group` would choose it by how many
             groups this rank is in, which differs between ranks once the program has a subgroup.
     """
     if given not in _SUMS:
@@ -162,7 +162,7 @@ def own_address(store: Any) -> str | None:
 def reachable(own: str | None, others: Iterable[str | None]) -> str | None:
     """Returns the address at which this rank listens, given each rank's `own_address`.
 
-    The master's machine may know its own name as loopback. It then takes its way to another rank.
+    The master's machine may resolve its own name to loopback. It then uses its route to a peer.
 
     Example:
         >>> reachable("127.0.0.1", ["127.0.0.1"]), reachable("10.0.0.2", ["127.0.0.1"])
@@ -193,7 +193,7 @@ class _Meeting(threading.Thread):
         self._ranks = dist.get_process_group_ranks(given)
         self._timeout: timedelta = timeout_of(given) or DEFAULT
         if given.name() == "nccl" and self._timeout == NCCL_DEFAULT:
-            # A round may wait for the slowest rank's local steps, and for a slow line.
+            # A round may wait for the slowest rank's local steps, and for a slow link.
             self._timeout = DEFAULT
         self.over = threading.Event()
         self.number, self.run_name, self.awaited = number, "", 0
@@ -201,7 +201,7 @@ class _Meeting(threading.Thread):
         self.error: Exception | None = None
 
     def run(self) -> None:
-        """Runs in the thread."""
+        """Meets and connects to the other ranks, in the thread; keeps any error in `error`."""
         try:
             # NCCL has one queue for each pair of ranks, and no tags: ranks cannot meet over it.
             options = self._meet_over_gloo() if self._given.name() == "gloo" else self._meet()
@@ -280,7 +280,7 @@ class _Meeting(threading.Thread):
             )
         self.run_name = chosen[:NAME].hex()
         self.number = int.from_bytes(chosen[NAME:], "little")
-        # They hold the timeout and the network device, which can serve many groups.
+        # The options hold the timeout and the network device, which can serve many groups.
         return gloo_options(given)
 
     def _each(self, ranks: Iterable[int], call: Any, words: list[Tensor]) -> None:
@@ -301,7 +301,7 @@ def init_process_group(backend: str = "gloo", timeout: timedelta = timedelta(min
     which nobody listens any more. Here they first agree on a new name.
 
     Args:
-        backend: the group's engine.
+        backend: the group's backend.
         timeout: the longest that any wait of the group may last; a stopped rank is noticed no
             sooner.
 

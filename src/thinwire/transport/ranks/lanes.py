@@ -1,9 +1,9 @@
-"""The connections of one run: a Gloo group, and on a long line several.
+"""The connections of one run: one Gloo group, or several on a high-latency link.
 
 One TCP connection carries at most its send buffer in a round trip, by default 4 MiB: 110 Mbit/s at
 300 ms. It also starts slowly after each pause, and one lost packet halves its speed. A Gloo group
-has one connection for each pair of ranks. So on a long line a run has several groups, its lanes,
-and messages take them in turn.
+has one connection for each pair of ranks. So on a high-latency link a run has several groups, its
+lanes, and messages take them in turn.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from thinwire.transport.ranks.lines import LINES, Peers
 
 R = TypeVar("R")
 STREAMS = 8
-"""How many connections a rank has on a long line, to all others together, unless it needs more."""
+"""A rank's total number of connections on a high-latency link, unless it has more peers."""
 ENDING, MEASURING = 1, 2
-"""The tags of a message that is never sent, and of those with which ranks measure the line."""
+"""The tags of a message that is never sent, and of the messages that measure the link."""
 SHORT = 256
-"""The most bytes of such a message."""
+"""The maximum size in bytes of a message that measures the link."""
 MOST_ADDRESSES = 4
 
 
 @dataclass(eq=False)
 class Lanes:
-    """The Gloo groups that carry one run's frames, and what is known of the line below them.
+    """The Gloo groups that carry one run's frames, and what is known of the link below them.
 
     Args:
-        groups: of the same ranks.
+        groups: Gloo groups of the same ranks, one for each lane.
         trip: seconds of the longest round trip between two ranks, equal on all; 0 if unknown.
         peers: the other machines.
-        stores: those of the groups, which a group may use for as long as it exists.
+        stores: the groups' stores, which a group may use for as long as it exists.
     """
 
     groups: list[Any]
@@ -53,7 +53,7 @@ class Lanes:
 
     @property
     def far(self) -> bool:
-        """Whether the line is long."""
+        """Whether the link is high-latency: its round trip takes at least `FAR` seconds."""
         return self.trip >= FAR
 
     def measure(self, ranks: Sequence[int]) -> None:
@@ -63,7 +63,7 @@ class Lanes:
             ranks: the number by which the log names each rank.
         """
         group = self.groups[0]
-        # Asked for at once, so that the second exchange takes half a trip.
+        # Both receives are posted at once, so that the second exchange takes half a round trip.
         first, second = _AllToAll(group), _AllToAll(group)
         connections = LINES.keep_alive()
         own = sorted({each.local for each in connections})[:MOST_ADDRESSES]
@@ -78,7 +78,7 @@ class Lanes:
         LINES.watch(self.peers)
 
     def close(self) -> None:
-        """Closes all connections, which ends the waits of any thread, and those of the others."""
+        """Closes all connections, which ends the waits of any thread here and on other ranks."""
         for group in self.groups:
             # Gloo's `abort` ends no wait, but a wait that times out ends all others of its group.
             other, nothing = int(group.rank() == 0), host.empty(1, torch.uint8)
@@ -87,7 +87,7 @@ class Lanes:
 
 
 def lanes_of(N: int) -> int:
-    """Returns how many connections each pair of N ranks has on a long line."""
+    """Returns how many connections each pair of N ranks has on a high-latency link."""
     return max(1, STREAMS // (N - 1))
 
 
@@ -97,10 +97,10 @@ def connect(
     """Connects this rank with all others; all of them must call this.
 
     Args:
-        board: a new one, where they exchange their addresses.
-        rank: this rank's place in `ranks`.
+        board: a new board, on which the ranks exchange their addresses.
+        rank: this rank's index in `ranks`.
         ranks: the global ranks.
-        options: Gloo's, with the network device and the timeout.
+        options: Gloo's group options, with the network device and the timeout.
         timeout: how long to wait for the others' addresses.
 
     Raises:
@@ -115,14 +115,14 @@ def connect(
     lanes = Lanes([lane(stores[0])], stores=stores)
     lanes.measure(ranks)
     if lanes.far:
-        # Side by side, since each takes some round trips.
+        # In parallel, since each group takes some round trips to connect.
         others = [in_thread(lane, store) for store in stores[1:]]
         lanes.groups += [other.result() for other in others]
     return lanes
 
 
 def or_peer_lost(rank: int, call: Callable[..., R], *arguments: Any) -> R:
-    """Returns what the engine's call returns; if it fails, raises an error that names the rank."""
+    """Runs a backend call and returns its result; a failure raises an error that names `rank`."""
     try:
         return call(*arguments)
     except RuntimeError as error:
@@ -136,7 +136,7 @@ def or_peer_lost(rank: int, call: Callable[..., R], *arguments: Any) -> R:
 
 
 def reason_of(error: BaseException) -> str:
-    """Returns what an engine's error says, without Gloo's source line and its general advice.
+    """Returns a backend error's message, without Gloo's source line and its general advice.
 
     Example:
         >>> reason_of(RuntimeError("[gloo/pair.cc:5] Read error. This is typically caused by ..."))
@@ -147,7 +147,7 @@ def reason_of(error: BaseException) -> str:
 
 
 class _AllToAll:
-    """A short message of JSON from each rank to all others; making it asks for theirs."""
+    """An exchange of short JSON messages among all ranks; creating it posts the receives."""
 
     def __init__(self, group: Any) -> None:
         self._group = group

@@ -1,12 +1,12 @@
-"""Keeps this process's connections to other machines alive, and tells when a line is dead.
+"""Keeps this process's connections to other machines alive, and tells when a link is dead.
 
 A firewall forgets a connection that is idle while local steps run, and then drops its packets.
-Neither Gloo, NCCL nor torch's store sends anything against that, and none shows its sockets. So a
-thread finds them among the open files, and turns TCP's keepalive on.
+Neither Gloo, NCCL nor torch's store sends keepalives, and none exposes its sockets. So a thread
+finds the sockets among the open files, and turns TCP's keepalive on.
 
 The other machine's kernel answers these probes however slow or stuck its rank is. If nothing
-answers, the line or the machine is dead. The thread never uses the store, which may be behind that
-line. It ends no wait, since the line may return.
+answers, the link or the machine is dead. The thread never uses the store, which may be behind that
+link. It ends no wait, since the link may return.
 
 This needs Linux; on other systems no connection is found.
 """
@@ -28,19 +28,20 @@ from thinwire.base.warning import log_warning
 from thinwire.errors import ALL, RoundTimeout, TransportError
 
 TICK = 2.0
-"""Seconds between two looks at the connections."""
+"""Seconds between two checks of the connections."""
 IDLE, BETWEEN_PROBES, PROBES = 10, 15, 127
 """Seconds before the first probe, and between unanswered ones; and how many are sent. The kernel
 allows no more, and then gives up after 32 minutes: later than torch's default timeout."""
 NEVER_IDLE = 7200
-"""The system's own wait before a probe. A shorter one was chosen by the socket's owner."""
+"""The system's default idle seconds before a probe; the socket's owner chose any shorter time."""
 DEAD = 45.0
-"""Seconds without an answer after which the log says so; three probes are lost by then."""
+"""Seconds without an answer after which a warning is logged; three probes are lost by then."""
 RESENT = 3
-"""A packet that was sent again so often in a row is not just late."""
+"""The number of retransmissions in a row from which a packet counts as stuck, not just late."""
 ESTABLISHED = 1
 _TCP_INFO = struct.Struct("=BxB49xII88xI")
-"""Of `struct tcp_info`: state, retransmits, last_data_recv, last_ack_recv, min_rtt."""
+"""The needed fields of `struct tcp_info`: state, retransmits, last_data_recv, last_ack_recv and
+min_rtt."""
 
 
 @dataclass(frozen=True)
@@ -49,10 +50,10 @@ class Connection:
 
     Args:
         local: this end's address.
-        remote: the other end's.
-        trip: seconds of its shortest round trip.
-        silent: seconds since anything came over it.
-        resent: how often in a row its oldest packet was sent again.
+        remote: the other end's address.
+        trip: the connection's shortest round trip, in seconds.
+        silent: seconds since anything arrived over the connection.
+        resent: how often in a row its oldest packet was retransmitted.
     """
 
     local: str
@@ -64,10 +65,10 @@ class Connection:
 
 @dataclass(frozen=True)
 class Fault:
-    """What is wrong with the line to a machine.
+    """A fault of the link to a machine.
 
     Args:
-        seconds: since anything came.
+        seconds: the time since anything arrived.
         partial: whether the machine still answers on other connections.
     """
 
@@ -75,7 +76,7 @@ class Fault:
     partial: bool = False
 
     def described(self, machine: str) -> str:
-        """Returns it in words, with what to check."""
+        """Returns a message that describes this fault of the link to `machine`, with advice."""
         if self.partial:
             return (
                 f"a connection to {machine} has carried nothing for {self.seconds:.0f} s, although "
@@ -91,10 +92,10 @@ class Fault:
 
 
 def fault_of(connections: Sequence[Connection], answering: float) -> Fault | None:
-    """Returns what is wrong with the line that these connections use, or None.
+    """Returns the fault of the link that these connections use, or None if it is healthy.
 
     Args:
-        connections: all to one machine.
+        connections: connections that all lead to one machine.
         answering: seconds since that machine was last found silent.
 
     Example:
@@ -115,12 +116,12 @@ def fault_of(connections: Sequence[Connection], answering: float) -> Fault | Non
 
 @dataclass(frozen=True, eq=False)
 class Peers:
-    """The other machines of a group; the log names their dead lines for as long as this exists.
+    """The other machines of a group; their dead links are logged for as long as this object exists.
 
     Args:
         rank: this process's rank.
         addresses: for each rank on another machine, that machine's addresses; under `ALL`
-            those of machines whose ranks are not known.
+            the addresses of machines whose ranks are not known.
     """
 
     rank: int
@@ -128,7 +129,7 @@ class Peers:
 
 
 class Lines:
-    """The lines from this process to other machines, which a thread looks at."""
+    """The links from this process to other machines, which a thread monitors."""
 
     def __init__(self) -> None:
         self._looks = False
@@ -152,18 +153,18 @@ class Lines:
             threading.Thread(target=self._watch, name="thinwire-lines", daemon=True).start()
 
     def watch(self, peers: Peers) -> None:
-        """Logs it from now on if the line to one of these machines is dead."""
+        """From now on, logs a warning if the link to one of the machines in `peers` is dead."""
         with self._lock:
             self._peers.add(peers)
 
     @contextmanager
     def starting(self, rank: int) -> Iterator[None]:
-        """Names any dead line, in the log and in an error, while a `with` block connects ranks.
+        """Names any dead link, in the log and in an error, while a `with` block connects ranks.
 
-        Their machines are not known yet, and the block may be stuck in the store.
+        The ranks' machines are not known yet, and the block may be stuck in the store.
 
         Raises:
-            RoundTimeout: the block has failed, and a line is dead.
+            RoundTimeout: the block has failed, and a link is dead.
         """
         peers = Peers(rank, {ALL: {each.remote for each in self.keep_alive()}})
         self.watch(peers)
@@ -178,11 +179,11 @@ class Lines:
                 self._peers.discard(peers)
 
     def fault(self, peers: Peers, first: int | None = None) -> str | None:
-        """Returns what is wrong with a line, in words, or None.
+        """Returns a message that describes a fault of a link to `peers`, or None if there is none.
 
         Args:
             peers: the machines that matter.
-            first: the rank whose line is named if several have a fault.
+            first: the rank whose link is named if several have a fault.
         """
         faults = self._faults
         for rank in sorted(peers.addresses, key=lambda rank: rank != first):
@@ -191,7 +192,7 @@ class Lines:
         return None
 
     def look(self, connections: Iterable[Connection], now: float) -> None:
-        """Finds the faults of these connections' lines, and logs long ones and their ends."""
+        """Finds the faults of these connections' links, and logs long faults and recoveries."""
         by_machine = defaultdict(list)
         for connection in connections:
             by_machine[connection.remote].append(connection)

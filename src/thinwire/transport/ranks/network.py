@@ -30,7 +30,7 @@ Way = TypeVar("Way", bound=Hashable)
 
 
 class Mail(dict[Way, list[R]]):
-    """What was sent and not received yet, in order, for each way from one rank to another.
+    """Queues of the frames sent but not yet received, one per way, a (sender, receiver) pair.
 
     A way without frames has no entry: a thousand ranks have a million ways.
 
@@ -42,11 +42,11 @@ class Mail(dict[Way, list[R]]):
     """
 
     def put(self, way: Way, frame: R) -> None:
-        """Adds a frame behind those that wait."""
+        """Appends a frame to the queue of a way."""
         self.setdefault(way, []).append(frame)
 
     def take(self, way: Way) -> R:
-        """Removes the first frame that waits, and returns it."""
+        """Removes and returns the first frame in the queue of a way."""
         waiting = self[way]
         if len(waiting) == 1:
             del self[way]
@@ -73,7 +73,7 @@ class Network(Generic[R]):
 
     Attributes:
         asks: the request for which each waiting rank waits.
-        results: what each finished rank has returned.
+        results: the return value of each finished rank.
         mail: frames on their way, by (sender, receiver).
     """
 
@@ -135,7 +135,7 @@ class Network(Generic[R]):
     # One rank's request, from when it is made until it is answered.
 
     def resume(self, who: int, answer: CommResult | None) -> None:
-        """Runs a coroutine up to its next request, and begins that."""
+        """Runs a coroutine up to its next request, and begins that request."""
         try:
             ask = self.coroutines[who].send(answer)
         except StopIteration as stop:
@@ -196,7 +196,7 @@ class Network(Generic[R]):
             self.observers[who].answered(ask, answer, self.rank_of(who))
         self.resume(who, answer)
 
-    # What a waiting rank has asked for, and of whom.
+    # Accessors for a waiting rank's request and its peers.
 
     def step_of(self, who: int) -> CommStep | None:
         """Returns the step for which a rank waits; None if it waits for a sum."""
@@ -212,7 +212,7 @@ class Network(Generic[R]):
         return op.vector
 
     def rank_of(self, who: int) -> int:
-        """Returns the rank of its site among the sites."""
+        """Returns the index of the site to which `who` belongs."""
         return who // self.shards
 
     def peer(self, who: int, rank: int) -> int:

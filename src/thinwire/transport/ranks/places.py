@@ -1,9 +1,9 @@
 """Finds out, before ranks connect, whether they were given different meshes.
 
 Ranks that wait in different groups would wait for each other for ever, and none of them could tell
-why. So each writes into the store that all ranks share with which ranks it runs its rounds, and
-with which it holds a replica. Ranks of sites read what the others wrote. The first that finds two
-entries which do not fit writes the problem down for all.
+why. So each rank writes into the shared store the ranks with which it runs its rounds, and the
+ranks with which it holds a replica. Ranks of sites read the other ranks' entries. The first that
+finds two conflicting entries records the problem for all.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOG = logging.getLogger("thinwire")
 PATIENCE = 10.0
 """Seconds to wait for the other ranks' entries; a rank that comes later finds a problem itself."""
 SOON = 1.0
-"""The same for ranks that hold a replica alone, where the mesh is rarely wrong."""
+"""Replaces `PATIENCE` for ranks that hold a replica alone, where the mesh is rarely wrong."""
 
 _MADE: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 """How many times this process has written its entry, by default process group."""
@@ -32,7 +32,7 @@ _MADE: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 @dataclass(frozen=True)
 class Place:
-    """With which ranks a rank communicates, as global ranks.
+    """A rank's place in the mesh: the global ranks with which it communicates.
 
     Args:
         across: the ranks with which it runs its rounds.
@@ -51,7 +51,7 @@ def check_places(store: Any, across: Sequence[int], within: Sequence[int]) -> Ca
     """Writes down this rank's place in the mesh, and raises an error if others' places do not fit.
 
     Args:
-        store: that of the default process group.
+        store: the store of the default process group.
         across: the ranks with which this rank runs its rounds.
         within: the ranks with which it holds a replica; itself alone if it holds a whole one.
 
@@ -97,7 +97,7 @@ def check_places(store: Any, across: Sequence[int], within: Sequence[int]) -> Ca
         more = read(new, PATIENCE)
         places = places | more if more else {}
     if (found := misplaced(places)) is not None:
-        # If several ranks find a problem, all raise what the first has written.
+        # If several ranks find a problem, all raise the one that the first has written.
         first = store.compare_set(problem, "", found).decode()
         board.post("problem", True)
         # An answer shows that the store has the entry, even if this process ends now.
@@ -107,7 +107,7 @@ def check_places(store: Any, across: Sequence[int], within: Sequence[int]) -> Ca
 
 
 def misplaced(places: dict[int, Place]) -> str | None:
-    """Returns which two ranks' places do not fit together, and how, or None.
+    """Returns a message that says which two ranks' places conflict, and how; None if none do.
 
     Args:
         places: each rank's place.

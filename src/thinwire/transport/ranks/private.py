@@ -33,7 +33,7 @@ LOG = logging.getLogger("thinwire")
 MAGIC = b"tk"
 _HEAD = struct.Struct("<2sBxIQ")
 HEAD = _HEAD.size
-"""Bytes that start every encrypted frame: magic, version, number of receivers, length in all."""
+"""The size of every encrypted frame's header: magic, version, receiver count, total length."""
 VERSION = 1
 RECEIVER = 8
 """Bytes for each receiver: its rank in 16 bits above the number of the frame in 48."""
@@ -43,9 +43,10 @@ NO_SUMS = (
 )
 NO_SESSION = bytes(32)
 HELLO = 16
-"""The random bytes that each worker sends before its first frames."""
+"""The number of random bytes that each worker sends before its first frames."""
 HELLO_BOUND = 1 << 26
-"""As for the first frame of a worker without a key: both sides must cut frames alike."""
+"""The `max_bytes` of a hello, the same as for the first frame of a worker without a key, since
+both sides must cut frames alike."""
 
 
 def encrypted_length(head: Bytes) -> int:
@@ -66,7 +67,7 @@ def encrypted_length(head: Bytes) -> int:
 
 
 Framing = tuple[int, Callable[[Bytes], int]]
-"""The number of bytes that start every frame, and what returns a frame's length from them."""
+"""The size of every frame's header in bytes, and a function that reads the length from it."""
 ENCRYPTED: Framing = HEAD, encrypted_length
 
 
@@ -153,7 +154,7 @@ class PrivateTransport:
 
     @property
     def far(self) -> bool:
-        """Whether the line is long; all ranks agree on that."""
+        """Whether the link is high-latency; all ranks agree on that."""
         return getattr(self._carrier, "far", False)
 
     def sendrecv(self, step: CommStep) -> list[Bytes]:
@@ -171,7 +172,7 @@ class PrivateTransport:
         return frames
 
     def reduce(self, vector: Tensor) -> Tensor:
-        """Refuses: the engine would send the vectors itself, unencrypted."""
+        """Raises a ConfigError, since the backend would send the vectors itself, unencrypted."""
         raise ConfigError(NO_SUMS.format("this exchange"))
 
     def flush(self, patience: float | None = None) -> None:
@@ -188,8 +189,8 @@ class PrivateTransport:
         """Agrees with all ranks on the session.
 
         Raises:
-            ConfigError: all others refuse this rank's key, and it theirs.
-            FrameError: the key of some others differs.
+            ConfigError: this rank's key differs from the key of all other ranks.
+            FrameError: the key of some other ranks differs.
         """
         others = [rank for rank in range(self.size) if rank != self.rank]
         own = self._key.random(HELLO)
@@ -287,16 +288,19 @@ class PrivateTransport:
         return self._key.decrypt(view[start:], next_place, self._header)
 
     def _place(self, sender: int, head: bytes) -> bytes:
-        """Returns what a frame's tag is bound to; its head names the receivers."""
+        """Returns the data that a frame's tag is bound to: session, sender, and `head`.
+
+        The header names the receivers.
+        """
         return b"".join((self._session, sender.to_bytes(8, "little"), head))
 
     def _next_entry(self, to: int) -> int:
-        """Counts a frame for a rank, and returns that receiver's entry in the head."""
+        """Counts a frame for a rank, and returns that receiver's entry in the header."""
         self._sent[to] += 1
         return _entry(to, self._sent[to] - 1)
 
     def _bound(self, max_bytes: int) -> int:
-        """Returns the most bytes of an encrypted frame, as sender and receiver reckon it."""
+        """Returns the maximum size of an encrypted frame, as sender and receiver compute it."""
         return HEAD + RECEIVER * self.size + encrypted_size(max_bytes)
 
 
@@ -305,5 +309,5 @@ def _entry(rank: int, number: int) -> int:
 
 
 def _head(entries: Sequence[int], n: int) -> bytes:
-    """Returns the head of an encrypted frame, given its receivers and its length in all."""
+    """Returns the header of an encrypted frame, given its receivers and its total length."""
     return _HEAD.pack(MAGIC, VERSION, len(entries), n) + struct.pack(f"<{len(entries)}Q", *entries)

@@ -1,4 +1,4 @@
-"""Frames over Gloo, beside a `torch.distributed` process group; sums over the group's own engine.
+"""Frames over Gloo, beside a `torch.distributed` process group; sums over the group's own backend.
 
 Gloo sends a message only after its receiver has asked for it. A wait that times out closes every
 connection of the group for good, so one cannot give up a single frame and keep the group. Waiting
@@ -8,9 +8,9 @@ A sender without a limit fills the queues before a slow link until they drop pac
 nothing moves for a second or more. So a frame goes in several messages, each is sent when the
 receiver asks for it, and the receiver asks for one window of them at a time.
 
-On a long line each further request costs a round trip, and waits behind the frames that go the
-other way. There a receiver asks for a whole frame before it knows its length, the window covers
-several trips, and messages take turns on several connections (see `lanes`).
+On a high-latency link each further request costs a round trip, and waits behind the frames that go
+the other way. There a receiver asks for a whole frame before it knows its length, the window covers
+several round trips, and messages take turns on several connections (see `lanes`).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Cutting:
-    """How frames are cut into messages, given the most bytes of a frame; both sides know this.
+    """Cuts frames into messages, given a frame's maximum size; both sides know this rule.
 
     Args:
         first: bytes of the first message, which holds the frame's length.
@@ -91,18 +91,19 @@ class Cutting:
 LEAST = 1 << 20
 """The smallest window, in bytes."""
 SPAN = 0.08
-"""Seconds: a window holds the bytes received in that time, and on a long line in `TRIPS` more."""
+"""A window holds the bytes received in this many seconds; a high-latency link adds `TRIPS` round
+trips."""
 TRIPS = 8
 FAST = 125e6
-"""Bytes per second that a long line is expected to carry, until that is measured: 1 Gbit/s."""
+"""The bytes per second assumed for a high-latency link until they are measured: 1 Gbit/s."""
 
 
 class Window:
     """How many bytes to ask for at a time: as many as arrive in `SPAN` seconds and `TRIPS` trips.
 
     Args:
-        clock: returns seconds.
-        trip: seconds of a round trip if the line is long, else 0.
+        clock: returns the current time in seconds.
+        trip: the round-trip time in seconds if the link is high-latency, else 0.
 
     Attributes:
         bytes: the window's size.
@@ -127,7 +128,7 @@ class Window:
         self.asked += n
 
     def came(self, n: int, empty: int = 0) -> None:
-        """Counts n bytes of those asked for as arrived, though the frame lacked `empty` of them."""
+        """Counts n requested bytes as arrived; `empty` of them lay beyond the frame's end."""
         self.asked -= n
         self._came += n - empty
         # Over a short time, bytes that had arrived before they were counted would make the link
@@ -140,7 +141,7 @@ class Window:
 
 
 class _Shown:
-    """Shows read-only bytes to torch, which accepts only writable memory; a sender only reads."""
+    """Exposes read-only bytes to torch, which accepts only writable memory; a sender only reads."""
 
     def __init__(self, data: Bytes) -> None:
         self._array = np.frombuffer(data, np.uint8)
@@ -160,8 +161,9 @@ less. A rank that is in another round, or sends another kind of frame, may excee
 receiver always offers room for a whole message, and then refuses such a frame by its header."""
 
 LOOSE = 1 << 26
-"""On a long line a frame with a smaller bound is asked for whole, and filled up with empty
-messages. A larger bound is that of a hello, which is short, or of a frame that takes many trips."""
+"""On a high-latency link, a frame whose `max_bytes` is below this is requested whole, and padded
+with empty messages. A larger bound belongs to a hello, which is short, or to a frame that takes
+many round trips."""
 
 HELD_BACK = 3
 """How many of the next frames to ask for even if the window is full, if their senders are
@@ -174,13 +176,13 @@ class _Coming:
     """A frame that is being received.
 
     Args:
-        take: the request for it.
-        room: the memory for its bytes, in whole messages.
-        n: its length, once known.
-        asked: messages asked for.
-        on_way: work, number and expected bytes of each that has not arrived.
-        whole: whether all its messages have been asked for.
-        passed: messages passed on to another rank.
+        take: the request for the frame.
+        room: the buffer for the frame's bytes, in whole messages.
+        n: the frame's length, once known.
+        asked: the number of messages asked for.
+        on_way: the work, number and expected bytes of each message that has not arrived.
+        whole: whether all the frame's messages have been asked for.
+        passed: the number of messages passed on to another rank.
     """
 
     take: Recv
@@ -216,7 +218,7 @@ class DistributedTransport:
         hard: seconds after which a wait ends with a RoundTimeout; None for the group's timeout.
         alone: whether nobody else uses the group, so that no separate one is needed.
         look: called while waiting for others; raises an error if they will never come.
-        throttle: for which sends wait, if the user has capped the link.
+        throttle: the rate limiter on which sends wait, if the user has capped the link.
 
     Attributes:
         waited: the seconds for which this rank has waited so far, by the rank that it waited for.
@@ -266,7 +268,7 @@ class DistributedTransport:
         self._asked: Counter[int] = Counter()
         self._own: deque[Bytes] = deque()
         self._leaving: deque[tuple[Any, Tensor, int, int]] = deque()
-        # Sends to ranks that have stopped: kept, since the engine may still read their memory.
+        # Sends to ranks that have stopped: kept, since the backend may still read their memory.
         self._undelivered: list[tuple[Any, Tensor, int, int]] = []
         self._coming: defaultdict[int, deque[_Coming]] = defaultdict(deque)
         self._passed: Counter[int] = Counter()
@@ -320,7 +322,7 @@ class DistributedTransport:
 
     @property
     def far(self) -> bool:
-        """Whether the line between some two ranks is long; all ranks agree on that."""
+        """Whether the link between some two ranks is high-latency; all ranks agree on that."""
         return self._lanes.far
 
     def flush(self, patience: float | None = None) -> None:
@@ -345,8 +347,8 @@ class DistributedTransport:
             self._device = device
 
     def reduce(self, vector: Tensor) -> Tensor:
-        """Returns the sum over all ranks, in the engine's own order, written into the vector."""
-        # Gloo sums on the host, NCCL on the device: the vector moves to where the engine works.
+        """Returns the sum over all ranks, in the backend's own order, written into the vector."""
+        # Gloo sums on the host, NCCL on the device: the vector moves to where the backend works.
         return self._all_reduce(vector.to(self._device), dist.ReduceOp.SUM).to(vector.device)
 
     def greatest(self, number: float) -> float:
@@ -456,7 +458,7 @@ class DistributedTransport:
         while frame.on_way:
             # They arrive in order. Waiting for each one would wake this thread as many times.
             some = 1 if frame.n is None else (len(frame.on_way) + 1) // 2
-            # A wide window is no proof of a fast line, and the timeout holds for each wait.
+            # A wide window is no proof of a fast link, and the timeout holds for each wait.
             some = min(some, 2) if self.far else some
             came = [frame.on_way.popleft() for _ in range(some)]
             for work, *_ in reversed(came):
@@ -476,7 +478,7 @@ class DistributedTransport:
         return frame.room[: frame.n].numpy().data
 
     def _pass_on(self, frame: _Coming, n: int, to: int) -> None:
-        """Passes on what has arrived of a frame; its final receiver checks the checksum."""
+        """Forwards the part of a frame that has arrived; its final receiver checks the checksum."""
         came = frame.asked - len(frame.on_way)
         for number in range(frame.passed, came):
             self._send(_piece(frame.room, MESSAGE.cut(number, n)), to)

@@ -1,4 +1,4 @@
-"""Which rank waits for which: names late ranks, and ends waits that could never end.
+"""Tracks which rank waits for which, logs late ranks, and ends deadlocked waits.
 
 If one rank steps two LocalSGDs in another order than the next, each waits for a frame that the
 other sends only after it has received its own: for ever. No rank can see that alone. So a rank that
@@ -7,8 +7,8 @@ is in each of its runs. Then it checks whether a chain of such waits leads back 
 
 Such a chain is certain proof, however slow the network: frames on their way count as sent. For the
 first of these waits to end, a rank would have had to continue before its own wait had ended. That
-holds if one thread runs all rounds of a process. Others write nothing, and wait until their
-group's timeout.
+holds if one thread runs all rounds of a process. Other processes write nothing, and wait until
+their group's timeout.
 """
 
 from __future__ import annotations
@@ -40,38 +40,39 @@ from thinwire.transport.ranks.lines import LINES
 LOG = logging.getLogger("thinwire")
 Kind = Literal["made", "posted", "asked", "joined"]
 Wait = tuple[Kind, int, int]
-"""What a rank waits for: that this count on that rank, or on `ALL` others, reaches this number."""
+"""A wait, as (kind, rank, number): it ends when that rank's count of that kind reaches the number.
+The rank may be `ALL`, for all other ranks."""
 Record = dict[str, Any]
-"""What a rank writes about its waits, as JSON."""
+"""The JSON record of its waits that a rank writes into the store."""
 
 TICK = 1.0
 """Seconds between two checks."""
 SURE = 2
-"""Checks that must find a chain: after an error has ended a wait, one check may still see it."""
+"""How many checks must find a chain: after an error has ended a wait, one may still see it."""
 GRACE = 2
-"""Further checks before the wait is ended. By then all ranks of the chain have found it, so none
-believes that a rank which closes its connections was lost."""
+"""The number of further checks before the wait is ended. By then all ranks of the chain have found
+it, so none believes that a rank which closes its connections was lost."""
 LONG = 30.0
-"""Seconds after which the log names any wait, and again after twice as many."""
+"""Seconds after which any wait is logged; it is logged again each time its duration doubles."""
 
 
 @dataclass(eq=False)
 class Progress:
-    """How far one run is in this process, and what it waits for.
+    """The communication counters of one run in this process, and its current wait.
 
     Args:
         run: the run's name, the same on all ranks.
-        place: what this rank does while it waits there, in words.
+        place: a description, for the log, of what this rank does while it waits in the run.
         rank: this worker's rank in the run's group.
         ranks: for each worker of that group, its global rank.
         lanes: the run's own connections, which are closed to end a wait; None if it has none.
 
     Attributes:
-        made: runs that this rank has begun to make.
-        posted: frames sent, by receiver.
-        asked: frames asked for, by sender.
-        joined: sums joined.
-        wait: what is waited for now, or None.
+        made: the number of runs that this rank has begun to make.
+        posted: the number of frames sent, by receiver.
+        asked: the number of frames asked for, by sender.
+        joined: the number of all-reduces joined.
+        wait: the current wait, or None.
         thread: the thread that ran the last round.
         problem: why `wait` will never end, in words; empty while it may.
         ended: whether the wait was ended for that reason.
@@ -97,7 +98,7 @@ class Progress:
     _longest: float = 0.0
 
     def counts(self) -> Record:
-        """Returns how far the run is, by global ranks."""
+        """Returns the run's counters, with peers keyed by global rank."""
         return {
             "made": self.made,
             "posted": {self.ranks[rank]: n for rank, n in self.posted.items()},
@@ -121,7 +122,7 @@ class Progress:
         self._waited += TICK
         if self._waited < max(LONG, 2 * self._named):
             return
-        # On a slow line every round may take so long: that is a warning only the first time.
+        # On a slow link every round may take this long: that is a warning only the first time.
         mild = self._waited <= self._longest
         self._named, self._longest = self._waited, max(self._longest, self._waited)
         own = self.ranks[self.rank]
@@ -132,14 +133,14 @@ class Progress:
         )  # fmt: skip
 
     def _of_line(self, rank: int) -> str:
-        """Returns whether the line explains a wait, as the end of a sentence."""
+        """Returns whether the link explains a wait, as the end of a sentence."""
         if self.lanes is None or not self.lanes.peers.addresses:
             return ""
         fault = LINES.fault(self.lanes.peers, rank)
         return f": {fault}" if fault else ". All machines answer, so a rank or the link is slow"
 
     def judge(self, problem: str) -> None:
-        """Takes the reason why this wait is in vain, or ""; ends the wait when that is certain."""
+        """Records why this wait is deadlocked, or "" if it is not; ends it once that is certain."""
         if self.wait is not self._seen:
             return
         if not problem and not self.problem:
@@ -160,7 +161,7 @@ class Progress:
 
 
 class Waits:
-    """What the runs of this process wait for, and what other processes have written about theirs.
+    """Watches the waits of this process's runs, and compares them with other processes' records.
 
     Args:
         store: the store that all processes share.
@@ -209,7 +210,7 @@ class Waits:
             threading.Thread(target=self._watch, name="thinwire-waits", daemon=True).start()
 
     def look(self) -> None:
-        """Names long waits, and checks for each waiting run whether it waits in vain."""
+        """Logs long waits, and checks for each waiting run whether it is deadlocked."""
         runs = list(self._runs)
         self._threads |= {progress.thread for progress in runs}
         late = [progress for progress in runs if progress.is_late()]
@@ -218,7 +219,7 @@ class Waits:
         if not late:
             self._consult(late, runs)
             return
-        # If its line is dead, the store answers nothing; long waits must be named all the same.
+        # If its link is dead, the store answers nothing; long waits must be logged all the same.
         self._consulting = threading.Thread(
             target=self._try_to_consult, args=(late, runs), name="thinwire-store", daemon=True
         )
@@ -226,7 +227,7 @@ class Waits:
         self._consulting.join(ANSWER)
 
     def _try_to_consult(self, late: list[Progress], runs: list[Progress]) -> None:
-        # The process with the store has ended; a rank that waits for it gets the engine's error.
+        # The process with the store has ended; a rank that waits for it gets the backend's error.
         with suppress(RuntimeError):
             self._consult(late, runs)
 
@@ -248,7 +249,7 @@ class Waits:
             progress.judge(_in_words(chain) if chain else "")
 
     def _note_collective(self, runs: list[Progress]) -> None:
-        """Lets ranks that wait in a round for this one see that it stands in a collective.
+        """Lets ranks that wait in a round for this one see that it is blocked in a collective.
 
         That is no proof: the collective may be of other ranks, or slow. So it counts only after a
         long time, and only if the ranks are known to count their steps differently.
@@ -289,14 +290,14 @@ class Waits:
             try:
                 self.look()
             except RuntimeError as error:
-                # The process with the store has ended; a rank that waits for it gets the engine's
+                # The process with the store has ended; a rank that waits for it gets the backend's
                 # error.
                 LOG.debug("rank %d cannot read what others wait for: %s", self._rank, error)
 
     def _is_needed(self) -> bool:
         with self._lock:
             runs = any(p.lanes is not None or p.wait is not None for p in self._runs)
-            # What the store says of a wait must be taken back, too.
+            # The store's record of a wait must be withdrawn, too.
             written = self._written is not None or self._barriers.written
             self._looks = runs or self._marked is not None or written
             return self._looks
@@ -317,10 +318,10 @@ class _Records(dict[int, "Record | None"]):
 
 
 def closed_chain(rank: int, records: dict[int, Record | None]) -> list[tuple[int, Record]]:
-    """Returns ranks of which each waits in vain for the next, and the last for the first, or [].
+    """Returns a cycle of ranks in which each waits in vain for the next, or [] if there is none.
 
     Args:
-        rank: the rank to start from; it waits for one of them, or is one.
+        rank: the rank to start from; it is in the cycle, or waits for a rank that is.
         records: each rank's record, None for a rank that has written nothing.
 
     Example:
@@ -409,11 +410,11 @@ class Watchdog:
         rank: this worker's rank.
         deadline: when a round is late.
         awaited: returns the rank that this one waits for, if any.
-        clock: returns seconds.
-        inside: the same as `awaited`, for the ranks that hold a replica together with this one.
+        clock: returns the current time in seconds.
+        inside: like `awaited`, but among the ranks that hold a replica together with this one.
 
     Attributes:
-        past: the seconds that the last rounds took.
+        past: the durations of the recent rounds, in seconds.
     """
 
     def __init__(
@@ -430,7 +431,7 @@ class Watchdog:
 
     @contextmanager
     def over(self, round: int) -> Iterator[None]:
-        """Times a `with` block as that round."""
+        """Times a `with` block as round number `round`, and logs a warning if it is late."""
         began, limit = self.clock(), self.deadline.limit(self.past)
         complain = partial(self.complain, round, began, limit or 0.0)
         timer = None if limit is None else repeated(complain, limit)
@@ -458,7 +459,7 @@ class Watchdog:
 
 @contextmanager
 def waiting(place: str) -> Iterator[None]:
-    """Logs it if a `with` block, which waits for all ranks of the default group, takes long.
+    """Logs a warning if a `with` block that waits for all ranks of the default group takes long.
 
     A collective is seen without this only while a run exists, and only if it blocks: with NCCL the
     wait comes later, when its result is read.
@@ -477,7 +478,7 @@ def note_unequal_steps(why: str) -> None:
 
 
 def repeated(call: Callable[[], None], seconds: float) -> threading.Event:
-    """Calls a function after so many seconds, then after twice as many, until the event is set."""
+    """Calls a function after `seconds`, then at doubling intervals; returns an event to stop it."""
     over = threading.Event()
 
     def wait() -> None:

@@ -24,7 +24,7 @@ from thinwire.transport.ranks.base import CommCoroutine, CommOp
 
 R = TypeVar("R")
 LAST_WORDS = 60.0
-"""Seconds that a program which ends without an error waits for the round on its way."""
+"""Seconds that a program which ends without an error waits for the round in flight."""
 GLANCE = 0.1
 
 
@@ -36,7 +36,7 @@ class Work(Generic[R]):
         coroutine: the messages to send and receive.
 
     Attributes:
-        error: the error that ended it, if it failed.
+        error: the error that ended the work, if it failed.
     """
 
     coroutine: CommCoroutine[R]
@@ -52,11 +52,11 @@ class Work(Generic[R]):
         return work
 
     def is_completed(self) -> bool:
-        """Returns whether it has ended, with or without an error."""
+        """Returns whether the work has ended, with or without an error."""
         return self._over.is_set()
 
     def run(self, drive: Callable[[CommCoroutine[R]], R]) -> None:
-        """Runs it to its end; an error is kept for `wait`."""
+        """Runs the work's coroutine to its end with `drive`; an error is kept for `wait`."""
         try:
             self.end(drive(self.coroutine))
         except BaseException as error:
@@ -97,11 +97,11 @@ def _nothing() -> CommCoroutine[Any]:
 
 @dataclass(frozen=True)
 class Begin:
-    """A request to run this beside the next local steps, after all work that began earlier.
+    """A request to run work beside the next local steps, after all work that began earlier.
 
     Args:
-        work: what to run.
-        stream: gives it a stream of its own on the device; None for those of the steps.
+        work: the work to run.
+        stream: gives the work its own stream on the device; None to use the local steps' streams.
     """
 
     work: Work[Any]
@@ -116,7 +116,7 @@ class Await:
 
 
 WorkOp = CommOp | Begin | Await
-"""What a coroutine that starts such work yields."""
+"""The requests that a coroutine may yield if it starts work beside the local steps."""
 WorkCoroutine = Generator[WorkOp, Any, R]
 
 
@@ -147,7 +147,7 @@ class WorkThread:
     Args:
         drive: runs a coroutine over a transport, and returns its result.
         abort: ends the waits of the thread.
-        system: has the clock, and starts the thread.
+        system: provides the clock, and starts the thread.
 
     Attributes:
         waited: seconds that local steps have waited for the thread.
@@ -204,7 +204,7 @@ class WorkThread:
             return
         if not hasattr(sys, "last_value"):
             thread.join(LAST_WORDS)
-        # If a thread still waits in the engine when the process exits, a signal kills the process.
+        # If a thread still waits in the backend when the process exits, a signal kills the process.
         while thread.is_alive():
             self._abort()
             thread.join(GLANCE)
