@@ -1,7 +1,8 @@
 """LocalSGD: a `torch.optim.Optimizer` whose every H-th step also runs a round.
 
-It has an inner optimizer, which takes the local steps and owns param groups and state; a `Worker`,
-which keeps what rounds need; and a `RoundRunner`, which runs them. A `StateSaver` and a
+A round is one exchange of compressed updates between the workers. `LocalSGD` combines an inner
+optimizer, which takes the local steps and owns the param groups and state; a `Worker`, which holds
+the state that rounds need; and a `RoundRunner`, which runs the rounds. A `StateSaver` and a
 `RunResumer` save and load all three.
 """
 
@@ -62,14 +63,14 @@ STATE_HOOKS = tuple(
     for what in ("state_dict", "load_state_dict")
     for when in ("pre", "post")
 )
-"""Methods of a torch optimizer that register hooks; LocalSGD forwards them to the inner one, which
-holds the state."""
+"""The hook registration methods of a torch optimizer. `LocalSGD` forwards them to the inner
+optimizer, which holds the state."""
 
 
 def uncompiled(method: F) -> F:
     """Keeps `torch.compile` out of a method that a compiled training step calls.
 
-    A round communicates with other ranks and runs kernels that the compiler cannot read.
+    A round communicates with other ranks and runs kernels that the compiler cannot trace.
     """
 
     @wraps(method)
@@ -81,11 +82,14 @@ def uncompiled(method: F) -> F:
 
 
 UNCOMPILED: dict[Any, Any] = {}
-"""Each such method, and the version that `torch.compile` skips, made with the first optimizer."""
+"""Maps each `uncompiled` method to a version that `torch.compile` skips.
+
+These versions are created together with the first optimizer.
+"""
 
 
 def _noting_names(init: F) -> F:
-    """Lets `__init__` tell an argument that was left out from one that equals its default."""
+    """Records the keywords passed to `__init__`, to tell omitted arguments from default values."""
 
     @wraps(init)
     def call(self: LocalSGD, *args: Any, **kwargs: Any) -> None:
@@ -107,76 +111,78 @@ class _Setting(Generic[T]):
         )
 
     def __set__(self, optimizer: LocalSGD, value: T) -> None:
-        resolve({self._name: value})  # Refuses to overrule the command line.
+        resolve({self._name: value})  # Raises if this would override the command line.
         optimizer.worker.configure("script", **{self._name: value})
 
 
 class LocalSGD(torch.optim.Optimizer):
     """Takes H local steps with any `torch.optim` optimizer, then one compressed round.
 
-    `step()` steps the inner optimizer; every H-th call also runs a round, after which all workers
-    hold the same parameters to the last bit. Learning-rate schedulers, parameter groups,
-    gradient accumulation and `GradScaler` work as with the inner optimizer.
+    `step()` steps the inner optimizer. Every H-th call also runs a round: the workers exchange
+    their compressed updates, and then hold bit-identical parameters, called the anchor.
+    Learning-rate schedulers, parameter groups, gradient accumulation and `GradScaler` work as with
+    the inner optimizer.
 
     Args:
         model_or_params: a module (its parameters that require a gradient), or parameters, or
-            (name, parameter) pairs. Tied weights count once; frozen ones are left alone. Any
-            floating or complex dtype; what is sent and agreed is float32.
+            (name, parameter) pairs. Tied weights count once, and frozen ones are left alone. Any
+            floating-point or complex dtype works; updates and the global model are float32.
         optimizer: the inner optimizer over exactly those parameters. Its state stays local.
-        H: local steps per round; or "auto", which measures steps and rounds in a process group,
-            fits rounds to the link, and logs a schedule that replays the run; or a schedule
-            ((first round, H), ...), such as ((0, 1), (100, 8)) for a round at every step until
-            round 100; or a function of the round number, whose result the ranks compare at round 0
-            and the powers of two; or `Timed`, for machines of unequal speed: as many steps as fit
-            into so many seconds; or `RandomGaps`, for an exchange in which each worker sends at its
-            own times.
-        compressor: how the pseudo-gradient is compressed; None for `Identity()`. Or a compressor
-            for each pattern of tensor names, of which the first that fits counts:
+        H: the number of local steps per round. It can also be "auto", which times steps and rounds
+            in a process group, adapts the rounds to the link, and logs a schedule that replays the
+            run; a schedule ((first round, H), ...), such as ((0, 1), (100, 8)) for a round at every
+            step until round 100; a function of the round number, whose result the ranks compare at
+            round 0 and at powers of two; `Timed`, for machines of unequal speed, which takes as
+            many steps as fit into a given time; or `RandomGaps`, for an exchange in which each
+            worker sends on its own schedule.
+        compressor: how the pseudo-gradient is compressed; None for `Identity()`. It can also map
+            patterns of tensor names to compressors, where the first match wins:
             {"*embed*": Identity(), "*": TopK(k=9)}.
         exchange: how workers send updates to each other, and whether with error feedback; None for
             `Auto`, with error feedback if the compressor is biased, as `TopK` is.
         outer: how the anchor moves along the mean update; None for the exchange's default.
-        group: which workers take part. None for the default process group or, without one, for
-            this worker alone; a process group, or a mesh of one dimension such as `mesh["sites"]`;
-            `Private`, a group whose frames are encrypted; `Paced`, one behind a modelled link; a
-            `Bucket`, whose workers share only a bucket or a folder; a `thinwire.elastic.Quorum`,
-            whose workers may die, return and join; a `HubGroup`, whose workers each train at their
-            own pace; a `Seat` of a `LockStep`; or a transport.
-        site: the ranks that hold one replica together with this one, as a process group or a
-            mesh. A model sharded by FSDP2 or tensor parallel names them itself. Give it where each
-            of them holds a whole replica, as under `DistributedDataParallel`: each then sends only
-            its part of the model, and keeps the residual of that part alone. `group` then connects
-            sites.
-        seed: for all random choices; equal on all ranks.
+        group: the workers that take part. None means the default process group, or this worker
+            alone if there is none. It can also be a process group, or a 1-D mesh such as
+            `mesh["sites"]`; `Private`, a group whose frames are encrypted; `Paced`, a group behind
+            a modelled link; a `Bucket`, whose workers share only an object store or a folder; a
+            `thinwire.elastic.Quorum`, whose workers may die, return and join; a `HubGroup`, whose
+            workers each train at their own pace; a `Seat` of a `LockStep`; or a transport.
+        site: the ranks that hold one replica together with this rank, as a process group or a
+            mesh. For a model sharded by FSDP2 or tensor parallelism, they are taken from the model.
+            Pass it if each of these ranks holds a full replica, as under `DistributedDataParallel`:
+            each then sends only its part of the model, and keeps only that part's residual. `group`
+            then connects the sites.
+        seed: the seed of all random choices. It must be equal on all ranks.
         buffers: what each round does with the model's buffers. "auto" averages the running
-            statistics of normalization layers, such as BatchNorm, and warns of other buffers that
-            change. "local" leaves all alone. Of all floating-point buffers, "average" takes the
-            mean, and "broadcast" rank 0's.
-        clear_residual_at_drop: clears the residual when the learning rate has fallen to at most
-            this fraction of what it was at the last round; None for never. The paper's ImageNet
-            runs clear it whenever the rate drops by ten; 0.5 does the same.
-        watch: what happens to a round with a value that is not finite, how often replicas are
-            compared, and when a round counts as late.
+            statistics of normalization layers, such as BatchNorm, and warns about other buffers
+            that change. "local" leaves all buffers alone. "average" averages all floating-point
+            buffers, and "broadcast" copies them from rank 0.
+        clear_residual_at_drop: clears the residual (the updates not sent yet) when the learning
+            rate has fallen to at most this fraction of its value at the last round; None for never.
+            The paper's ImageNet runs clear it whenever the rate drops tenfold; 0.5 does the same.
+        watch: what happens to a round with a non-finite value, how often replicas are compared,
+            and when a round counts as late.
         due: called after each local step with the number of steps since the last round; returns
             whether to end the round before H steps. Only for `Hub`, where no worker waits for
             another.
         on_round: called with a `RoundReport` after each round.
         ledger: records every update, so that you can check that none is lost; see `Ledger`.
-        late: local steps that a worker takes while a round is still being exchanged. Its result is
-            applied that many steps after it started, and keeps what these steps learned. 0 waits
-            for each round; "auto" measures the link as H="auto" does, and takes as many steps as
-            a slow round needs. docs/concepts/local-steps.md says what it costs.
-        fragments: into how many parts the model is split. Each round exchanges one part, H /
-            fragments steps after the last, and needs that much less bandwidth, time and memory.
-        outer_on: "cpu" keeps the anchor, the residual and the outer step's state in the host's
-            memory, and "model" on the model's device. If it is left out, a GPU's free memory
-            decides; see docs/concepts/local-steps.md.
-        residual: "bfloat16" halves the residual's memory; each entry is rounded up or down at
-            random. If it is left out, a GPU that is short of memory takes "bfloat16".
+        late: the number of local steps that overlap a round's communication. The round's result is
+            applied that many steps after it started, and the progress of these steps is kept. 0
+            waits for each round; "auto" measures the link as H="auto" does, and overlaps as many
+            steps as a slow round needs. See docs/concepts/local-steps.md for the cost.
+        fragments: the number of parts into which the model is split. Each round exchanges one part,
+            H / fragments steps after the previous round, and needs proportionally less bandwidth,
+            time and memory.
+        outer_on: "cpu" keeps the anchor, the residual and the outer step's state in host memory,
+            and "model" keeps them on the model's device. If omitted, the choice depends on the free
+            GPU memory; see docs/concepts/local-steps.md.
+        residual: "bfloat16" halves the residual's memory, with stochastic rounding. If omitted,
+            "bfloat16" is used when GPU memory is short.
 
     Raises:
-        ConfigError: settings disagree with each other, with an option of `thinwire run`, or with
-            another rank's; on every rank.
+        ConfigError: the settings conflict with each other, with an option of `thinwire run`, or
+            with another rank's settings. It is raised on every rank.
 
     Example:
         >>> import thinwire as tw
@@ -192,9 +198,9 @@ class LocalSGD(torch.optim.Optimizer):
 
     Attributes:
         inner: the inner optimizer.
-        worker: what this worker keeps between rounds.
+        worker: the state that this worker keeps between rounds.
         runner: runs the rounds.
-        traffic: watches what the program itself sends between workers.
+        traffic: monitors the script's own communication between workers.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
     """
@@ -209,8 +215,8 @@ class LocalSGD(torch.optim.Optimizer):
     watch = _Setting[Watch]()
     ledger = _Setting["Ledger | None"]()
 
-    # So GradScaler always calls step() and passes on whether it found an infinity. Otherwise it
-    # would skip the call on one rank alone, and the ranks' rounds would no longer match.
+    # Makes GradScaler always call step() and pass on whether it found an infinity. Otherwise it
+    # would skip the call on a single rank, and the ranks' rounds would no longer match.
     _step_supports_amp_scaling = True
     _frozen_groups = False
     _program_steps_inner = False
@@ -284,7 +290,7 @@ class LocalSGD(torch.optim.Optimizer):
     if not TYPE_CHECKING:  # A type checker would accept any name.
 
         def __getattr__(self, name: str) -> Any:
-            # Programs ask their optimizer for the methods and flags of its own class.
+            # Scripts expect the methods and flags of the inner optimizer's class.
             if name.startswith("_") or "inner" not in vars(self):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
             return getattr(self.inner, name)
@@ -294,7 +300,7 @@ class LocalSGD(torch.optim.Optimizer):
         torch.optim.Optimizer.__init__(self, self.inner.param_groups, self.inner.defaults)
         self._adopt_inner()
         allow_hooks(self.inner)
-        # The inner optimizer's own `load_state_dict` gives it new groups.
+        # The inner optimizer's own `load_state_dict` replaces its param groups.
         hook = self.inner.register_load_state_dict_post_hook(partial(_adopt_anew, ref(self)))
         finalize(self, hook.remove)
         _NEWEST[self.inner] = ref(self)
@@ -302,7 +308,7 @@ class LocalSGD(torch.optim.Optimizer):
             hook = self.inner.register_step_post_hook(partial(_stepped, ref(self)))
             finalize(self, hook.remove)
         if len(self.runner.group.global_ranks) > 1:
-            # Whenever the state is read: a program may import that module only to save.
+            # On every `state_dict` call: a script may import the checkpoint module only to save.
             self.inner.register_state_dict_pre_hook(lambda _: save_duplicates_of_one_rank())
         for name in (*STATE_HOOKS, *self._modes.names):
             setattr(self, name, getattr(self.inner, name))
@@ -328,16 +334,16 @@ class LocalSGD(torch.optim.Optimizer):
 
     @property
     def round(self) -> int:
-        """Rounds whose result is in the model."""
+        """The number of rounds that have been applied to the model."""
         return self.runner.applied
 
     @property
     def position(self) -> int:
-        """Local steps that the run has taken: this worker's, and those of the rounds it missed.
+        """The run's number of local steps, including the steps of rounds that this worker missed.
 
-        Take the learning rate and the end of your loop from it. A worker that starts late, or was
-        away, then has the rate of the others, and ends with them. With `Timed`, a missed round
-        counts as many steps as this worker's own last one.
+        Use it for the learning rate and to end your loop. A worker that starts late, or was away,
+        then has the same learning rate as the others, and ends with them. With `Timed`, a missed
+        round counts as many steps as this worker's own last round.
         """
         return self.runner.position
 
@@ -353,25 +359,25 @@ class LocalSGD(torch.optim.Optimizer):
 
     @property
     def agreed(self) -> Tensor:
-        """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
+        """A copy of this rank's part of the global model: a master's model, or else the anchor."""
         with self.worker.lock:
             return self.worker.placement.copy_on_card(self.worker.agreed)
 
     @property
     def residual(self) -> Tensor | None:
-        """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
+        """A copy of this worker's unsent updates, (d,) float32; None without error feedback."""
         with self.worker.lock:
             held = self.worker.state.exchange_state.get("residual")
             return None if held is None else self.worker.placement.copy_on_card(held).float()
 
     @property
     def sources(self) -> dict[str, str]:
-        """Who has decided each setting: "script", "command line", "stored run" or "default"."""
+        """The source of each setting: "script", "command line", "stored run" or "default"."""
         return dict(self.worker.settings.sources)
 
     @property
     def notes(self) -> list[str]:
-        """Settings that the exchange chose itself, and why; rank 0 logs them when ranks join."""
+        """The exchange's automatic choices, with reasons; rank 0 logs them when the ranks join."""
         return self.worker.notes
 
     @uncompiled
@@ -383,7 +389,8 @@ class LocalSGD(torch.optim.Optimizer):
                 nothing is applied.
             FrameError: a frame was truncated or altered, or comes from another run or round.
             PeerLost, RoundTimeout: a rank stopped, or did not answer in time.
-            TransportError: the same, if it is not known which rank, as in a collective sum.
+            TransportError: a rank stopped or timed out, and it is not known which one, as in an
+                all-reduce.
         """
         if only_makes_state(self.inner):
             return self.inner.step() if closure is None else self.inner.step(closure)
@@ -397,8 +404,8 @@ class LocalSGD(torch.optim.Optimizer):
     def sync(self) -> None:
         """Runs a round now, however few local steps are done; every rank must call it.
 
-        After the last step call `finish`, which also keeps weights that the program has loaded. To
-        evaluate or save the model during training you need no round: see `agreed_model`.
+        After the last step call `finish`, which also keeps weights that the script has loaded. You
+        need no round to evaluate or save the model during training; see `agreed_model`.
         """
         self.cycle.check_own_weights("sync()")
         self.runner.group.before_step(self.worker)
@@ -408,19 +415,19 @@ class LocalSGD(torch.optim.Optimizer):
         self._ended_round()
 
     def agreed_model(self, *, mean: bool = False) -> AbstractContextManager[None]:
-        """Puts the model that all workers agree on into the module, inside a `with` block.
+        """Returns a context manager that temporarily loads the global model into the module.
 
-        Use it to evaluate, save or export between two rounds. It sends nothing, and training then
-        continues with exactly the same numbers. `model.state_dict()` returns the agreed model
-        outside the block, too. Weights that the program loads inside the block stay.
+        Use it to evaluate, save or export between two rounds. It sends nothing, and training
+        afterwards is bit-identical. `model.state_dict()` returns the global model outside the
+        block, too. Weights that the script loads inside the block are kept.
 
-        It first waits for late rounds that are on their way, and includes them. One rank alone may
-        enter the block, also in a site. Gossip workers agree on no model: each sees its own, as its
-        last round left it.
+        It first waits for late rounds that are in flight, and includes their results. A single rank
+        may enter the block alone, even in a site. With gossip there is no global model: each worker
+        sees its own model as of its last round.
 
         Args:
-            mean: in gossip, shows the mean of all workers' models, and all ranks must enter the
-                block together; with other exchanges it changes nothing.
+            mean: with gossip, loads the mean of all workers' models, and all ranks must enter the
+                block together. It has no effect with other exchanges.
 
         Example:
             >>> import thinwire as tw
@@ -434,21 +441,21 @@ class LocalSGD(torch.optim.Optimizer):
 
     @property
     def mixes_models(self) -> bool:
-        """Whether ranks now hold different models, also in what `model.state_dict()` returns."""
+        """Whether the ranks now hold different models, even according to `model.state_dict()`."""
         return self._agreed.reads.differs_in_states
 
     @uncompiled
     def finish(self, *, written: bool = False) -> None:
         """Ends training with one model on all ranks; every rank must call it.
 
-        Runs a last round if local steps are left. If the program itself has put other weights into
-        the model since the last step, such as averages of earlier ones or the best checkpoint, all
-        ranks take the exact mean of those instead, without compression. A worker of a hub, which
-        ends at its own time, keeps them as they are.
+        Runs a last round if any local steps are unsent. If the script has loaded other weights
+        since the last step, such as an average of earlier weights or the best checkpoint, all ranks
+        take the exact mean of those weights instead, without compression. A hub's worker finishes
+        independently of the others, and keeps such weights unchanged.
 
         Args:
-            written: True if the program has changed only a few entries by `p.data`, which neither
-                torch nor thinwire notices.
+            written: pass True if the script has changed only a few elements through `p.data`, which
+                neither torch nor thinwire detects.
 
         Raises:
             ConfigError: some ranks have put other weights into the model, and others have not.
@@ -470,11 +477,11 @@ class LocalSGD(torch.optim.Optimizer):
         self.inner.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's state, from which training resumes with exactly the same numbers.
+        """Returns this rank's state, from which training resumes bit-identically.
 
         It holds the inner optimizer's state, the anchor, the residual, the outer state, the
-        counters, and what this rank's model has learned since the last round. Save the model's own
-        `state_dict` beside it, as always. A plain optimizer can load it, too.
+        counters, and this rank's local progress since the last round. Save the model's own
+        `state_dict` with it, as usual. A plain optimizer can load it, too.
         """
         state = marked(self.saver.state_dict(), self.runner.begun, self.runner.local)
         return {**state, **self._agreed.loads.learned()}
@@ -482,18 +489,18 @@ class LocalSGD(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores this rank from a `state_dict`; load the model's own before or after it.
 
-        With each rank's own state the run is bit-identical to an uninterrupted one. One rank's
-        state resumes any number of ranks, and so does a plain optimizer's: before the next step the
-        ranks compare what they have loaded, and the log says what is lost.
+        If each rank loads its own state, the run is bit-identical to an uninterrupted one. Any
+        number of ranks can also resume from one rank's state, or from a plain optimizer's state.
+        Before the next step the ranks compare their loaded states, and log which state is lost.
 
         Raises:
-            ConfigError: it was saved under other settings or for other tensors; nothing is changed.
+            ConfigError: the state was saved with other settings or tensors. Nothing is changed.
         """
         if (loaded := self.resumer.load_state_dict(state_dict)) is not None:
             self._agreed.restore(state_dict, own=loaded.kind == "own")
 
     def books(self) -> dict[str, Tensor]:
-        """Returns this worker's books so far; see `Ledger`.
+        """Returns the totals in this worker's ledger so far; see `Ledger`.
 
         Raises:
             ConfigError: LocalSGD was given no ledger.
@@ -501,11 +508,11 @@ class LocalSGD(torch.optim.Optimizer):
         return self.worker.books()
 
     def leave(self) -> None:
-        """Tells a hub, a bucket or an elastic group that this worker leaves; else does nothing."""
+        """Leaves a hub, a `Bucket` or an elastic group; does nothing for other groups."""
         self.runner.leave()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Always refuses: the ranks have agreed on the tensors, and cannot add any later.
+        """Always raises, since the ranks have agreed on the tensors and cannot add any later.
 
         Raises:
             ConfigError: always, once LocalSGD is constructed.
@@ -518,7 +525,7 @@ class LocalSGD(torch.optim.Optimizer):
         torch.optim.Optimizer.add_param_group(self, param_group)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Always refuses: a copy would have no process group.
+        """Always raises, since a copy would have no process group.
 
         Raises:
             ConfigError: always.
@@ -535,17 +542,17 @@ class LocalSGD(torch.optim.Optimizer):
         )
 
     def __dir__(self) -> list[str]:
-        """Returns the names a user needs; those in PLUMBING work, too, but are not listed."""
+        """Returns the user-facing attribute names. The names in `PLUMBING` work but are hidden."""
         return sorted({*super().__dir__()} - PLUMBING)
 
-    # For code that drives several workers in one process, and for programs of older versions.
+    # For code that drives several workers in one process, and for scripts written for old versions.
 
     def steps(self, closure: Closure | None = None) -> CommCoroutine[Any]:
         """Like `step`, as a coroutine that the caller drives."""
         return inline(self.steps_beside(closure))
 
     def steps_beside(self, closure: Closure | None = None) -> WorkCoroutine[Any]:
-        """Like `steps`, for callers that can run a round beside local steps."""
+        """Like `steps`, for callers that can overlap a round with local steps."""
         self.runner.notice_changes(self.resumer.compare_start)
         self._agreed.step_begins()
         loss = self._local_step(closure)
@@ -554,11 +561,11 @@ class LocalSGD(torch.optim.Optimizer):
         return loss
 
     def join(self) -> CommCoroutine[None]:
-        """Agrees with all ranks on settings and first parameters, as a coroutine."""
+        """Returns a coroutine in which all ranks agree on the settings and initial parameters."""
         return join(self.worker)
 
     def settings(self) -> dict[str, Any]:
-        """Returns everything that must be equal on all ranks, as plain data."""
+        """Returns the settings that must be equal on all ranks, as plain data."""
         return self.worker.agreed_settings
 
     def delta(self, anchor: Tensor) -> Tensor:
@@ -589,7 +596,7 @@ class LocalSGD(torch.optim.Optimizer):
 
     def _inner_step(self, closure: Closure | None) -> Any:
         scale, found = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
-        # A fused optimizer leaves out a step on the device, so the host need not wait to know.
+        # A fused optimizer skips a step on the device, so the host need not synchronize.
         fused = found is not None and takes_scaling(self.inner) and not self.worker.drift.has_begun
         if fused:
             vars(self.inner).update(grad_scale=scale, found_inf=found)
@@ -619,11 +626,11 @@ class LocalSGD(torch.optim.Optimizer):
 
 
 PLUMBING = {"steps", "steps_beside", "join", "settings", "delta", "saver", "resumer", "cycle"}
-"""For thinwire's own code and programs of older versions; left out of tab completion."""
+"""Attributes for internal use and for older scripts, which are hidden from tab completion."""
 
 
 def _name_machines(members: Membership) -> None:
-    """Logs the line to change if several workers are behind one machine's link."""
+    """Warns if several workers share one machine's link, and names the line of code to change."""
     machines = members.machines
     if members.is_first and 1 < len(set(machines)) < len(machines):
         log_warning(
@@ -647,10 +654,10 @@ def unscale(inner: torch.optim.Optimizer, scale: Tensor | None) -> None:
 
 
 def only_makes_state(inner: torch.optim.Optimizer) -> bool:
-    """Returns whether an optimizer's next step only creates its state, and is no local step.
+    """Returns whether an optimizer's next step only initializes its state, and is no local step.
 
     Before `torch.distributed.checkpoint` reads an optimizer without state, it steps it once with
-    learning rates and gradients of 0. That must not count, nor start a round.
+    learning rates and gradients of 0. That step must not be counted, nor start a round.
     """
     if any("lr" not in g or g["lr"] != 0 for g in inner.param_groups):
         return False
@@ -660,7 +667,7 @@ def only_makes_state(inner: torch.optim.Optimizer) -> bool:
 
 def _is_zero(grad: Tensor) -> bool:
     if (mesh := getattr(grad, "device_mesh", None)) is not None:
-        # All ranks answer together, and NCCL serves no shard that is offloaded to the host.
+        # The result is a collective, and NCCL cannot handle a shard that is offloaded to the host.
         grad = grad.to(mesh.device_type)
     return not bool(grad.any())
 
@@ -677,18 +684,18 @@ _NEWEST: WeakKeyDictionary[torch.optim.Optimizer, ref[LocalSGD]] = WeakKeyDictio
 
 
 def rounds_of(inner: torch.optim.Optimizer) -> LocalSGD | None:
-    """Returns the `LocalSGD` that takes its local steps with an optimizer, if one does."""
+    """Returns the `LocalSGD` that wraps an inner optimizer, or None if there is none."""
     found = _NEWEST[inner]() if inner in _NEWEST else None
     return None if found is None or found.worker.reads_own else found
 
 
 def note_restored(optimizer: LocalSGD) -> None:
-    """Notes that the model holds its worker's own weights again, and none that a program chose."""
+    """Records that the model holds the worker's weights again, not ones that the script loaded."""
     optimizer._agreed.model.writes.note(optimizer.worker.named)
 
 
 def trained_with_rounds() -> set[int]:
-    """Returns the identities of all tensors of this process that some rounds share or watch."""
+    """Returns the ids of all tensors in this process that a `LocalSGD` exchanges or watches."""
     workers = [found.worker for inner in list(_NEWEST) if (found := rounds_of(inner)) is not None]
     return {id(t) for worker in workers for _, t in (*worker.named, *worker.frozen)}
 
@@ -697,11 +704,11 @@ def _stepped(shown: ref[LocalSGD], inner: torch.optim.Optimizer, _args: Any, _kw
     optimizer = shown()
     if optimizer is None or optimizer.cycle.is_stepping or only_makes_state(optimizer.inner):
         return
-    # The next round sends what such steps learned; that is not a change by the program.
+    # The next round sends the progress of such steps, so they do not count as writes by the script.
     optimizer.worker.tracked.learned()
-    if _NEWEST.get(inner, shown)() is not optimizer:  # The program steps a newer one.
+    if _NEWEST.get(inner, shown)() is not optimizer:  # The script steps a newer LocalSGD.
         return
-    # Every rank that does it warns, since the other ranks may call the right step().
+    # Every affected rank warns, since the other ranks may call the right step().
     members = optimizer.worker.members
     if members.has_peers and not members.is_simulated and not optimizer._warned_of_inner:
         optimizer._warned_of_inner = True

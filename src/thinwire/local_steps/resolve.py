@@ -1,10 +1,10 @@
-"""Decides the settings of a run: each gets a value, and a source. Every way in asks here.
+"""Resolves the settings of a run: each gets a value and a source. Every entry point uses this.
 
-1. What the script gives and what is typed after `thinwire run` both count. If they differ, an
-   error names both values.
-2. The rest is the default of the way in.
-3. A stored run may later put its own earlier default in place of today's (worker/earlier.py), and
-   a hub fills in its settings. Neither overrules the command line.
+1. Both the script's arguments and the options of `thinwire run` apply. If they differ, an error
+   names both values.
+2. All other settings get the defaults of the entry point (`Way`).
+3. A stored run may later replace a current default with its earlier one (worker/earlier.py), and
+   a hub fills in its settings. Neither overrides the command line.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from thinwire.local_steps.runtime.group import Group
 from thinwire.local_steps.worker.settings import METHOD, Source
 
 Way = Literal["call", "plug-in", "wrapper"]
-"""How rounds come into a script: it calls `LocalSGD`, `attach`, `join` or a trainer's plug-in
-itself; `thinwire run` adds the plug-in; or they take the place of the DDP wrapper."""
+"""The entry point: the script itself calls `LocalSGD`, `attach`, `join` or a trainer's plug-in;
+`thinwire run` adds the plug-in; or thinwire replaces the DDP wrapper."""
 Named = Mapping[str, Any]
 
 PLAIN: Named = {
@@ -33,20 +33,20 @@ PLAIN: Named = {
     "clear_residual_at_drop": None, "watch": None, "due": None, "ledger": None, "late": 0,
     "fragments": 1, "outer_on": "model", "residual": "float32",
 }  # fmt: skip
-"""All settings, with the defaults of a call."""
+"""All settings, with their defaults for a direct call."""
 BY_NAME: dict[str, Callable[..., Preset]] = {**PRESETS, "streaming_diloco": streaming_diloco}
-"""What `--preset` takes."""
+"""The presets that `--preset` accepts, by name."""
 RANKS = "ranks_per_worker"
 OF_DEFAULT = {"H", "without"}
-"""The arguments that the default takes, so that they select no other preset."""
+"""The arguments that the default preset accepts, which therefore select no other preset."""
 
 
 def resolve(script: Named, way: Way = "call", command: Named | None = None) -> dict[str, Any]:
-    """Returns the value of each setting; also their "sources", and the name of their "preset".
+    """Returns the value of each setting, plus their "sources" and the name of their "preset".
 
     Args:
-        script: the arguments of `LocalSGD` that the script has given, and no others.
-        way: decides the defaults.
+        script: only the arguments that the script has passed to `LocalSGD`.
+        way: the entry point, which determines the defaults.
         command: the options of `thinwire run`; None for those of this process.
 
     Raises:
@@ -66,7 +66,7 @@ def resolve(script: Named, way: Way = "call", command: Named | None = None) -> d
     layers: list[tuple[Source, Named]] = [
         ("default", {**PLAIN, **_default(way, {**script, **chosen})}),
         ("default", {name: None for name, value in script.items() if value is None}),
-        # A preset's H and overlap were not typed themselves, so the script may give others.
+        # The user did not set a preset's H and overlap explicitly, so the script may override them.
         ("command line", preset),
         ("script", {name: value for name, value in script.items() if value is not None}),
         ("command line", typed),
@@ -77,7 +77,7 @@ def resolve(script: Named, way: Way = "call", command: Named | None = None) -> d
 
 
 def resolve_ranks(own: int | None) -> int | None:
-    """Returns `ranks_per_worker`, given the script's own; None if nobody has chosen it.
+    """Returns `ranks_per_worker` from the command line or the script (`own`); None if unset.
 
     Raises:
         ConfigError: script and command line give different numbers.
@@ -91,7 +91,7 @@ def resolve_ranks(own: int | None) -> int | None:
 
 
 def check_ranks(size: int) -> None:
-    """Raises a ConfigError if the command line asks for workers of another size than this."""
+    """Raises a ConfigError if the command line asks for other than `size` ranks per worker."""
     if (typed := resolve_ranks(None)) not in (None, size):
         raise ConfigError(
             f"`thinwire run --ranks-per-worker` gives {typed}, but the script makes its own "
@@ -106,10 +106,10 @@ def preset_of(command: Named) -> str | None:
 
 
 def _default(way: Way, chosen: Named) -> Named:
-    """Returns the defaults of a way in that fit what script and command line have chosen."""
+    """Returns an entry point's defaults, given the choices of the script and the command line."""
     if way == "call":
         return {}
-    # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
+    # A teacher inside the model follows local weights. A DDP script cannot choose, so only warn.
     watch = {"watch": Watch(frozen="warn")} if way == "wrapper" else {}
     group = chosen.get("group")
     if (isinstance(group, Group) and not group.takes_mean) or chosen.keys() & {*METHOD, "ledger"}:
@@ -165,7 +165,7 @@ def _check_same(name: str, own: Any, typed: Any, command: Named) -> None:
 
 
 def _name_of(values: Named) -> str:
-    """Returns the name of the preset that has this method; "" if none has."""
+    """Returns the name of the preset that matches these settings' method; "" if none does."""
     fits = [name for name, p in _presets().items() if all(p[n] == values[n] for n in METHOD)]
     # Two presets may differ in H alone.
     return max(fits, key=lambda name: _presets()[name]["H"] == values["H"], default="")

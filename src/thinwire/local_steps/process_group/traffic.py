@@ -1,7 +1,7 @@
-"""Counts what the program itself sends between workers, and names it if it comes at every step.
+"""Counts the script's own traffic between workers, and warns if it occurs at every step.
 
-Such traffic is an `all_reduce` for the log, SyncBatchNorm, or an optimizer that sends. It crosses
-the same link as the rounds, so it counts in `Stats.link`.
+Examples are an `all_reduce` for logging, SyncBatchNorm, or an optimizer that communicates. Such
+traffic crosses the same link as the rounds, so it counts in `Stats.link`.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.worker import Worker
 
 IN_A_ROW = 3
-"""How many steps in a row must have a collective before the program is warned."""
+"""The number of consecutive steps with a collective that triggers the warning."""
 PASS_ON = ("thinwire", "torch", "torchmetrics", "contextlib", "accelerate")
-"""Packages that send only because their caller asks; the warning names that caller."""
+"""Packages that communicate only on behalf of their caller; the warning names that caller."""
 LESS_OFTEN = "If it only serves the log, call it every few rounds"
 
 _WATCHING: WeakSet[ProgramTraffic] = WeakSet()
 
 
 class ProgramTraffic:
-    """Watches the collectives that a program calls on process groups that reach other workers.
+    """Watches the collectives that a script calls on process groups that reach other workers.
 
     Args:
-        worker: its `stats` get the bytes.
-        across: the ranks that exchange rounds, as numbered among all processes.
+        worker: the worker whose `stats` count the bytes.
+        across: the global ranks that run rounds together.
 
     Attributes:
-        way_out: the advice in the warning; a trainer's plug-in knows a better one.
-        named: whether the program was warned.
-        heavy: whether the last step's collectives had half the bytes of a gradient, or more.
+        way_out: the advice in the warning; a trainer's plug-in may set a more specific one.
+        named: whether the warning was issued.
+        heavy: whether the last step's collectives sent at least half the bytes of a gradient.
     """
 
     def __init__(self, worker: Worker, across: Sequence[int]) -> None:
@@ -68,11 +68,11 @@ class ProgramTraffic:
         self._name_batchnorm()
 
     def before_step(self, closure: Callable[..., Any] | None) -> Callable[..., Any] | None:
-        """Notes that the inner optimizer begins a step, and returns the closure to give it.
+        """Records the start of an inner step, and returns the closure to pass to the optimizer.
 
-        That closure raises a ConfigError in a line search that sends between workers.
+        That closure raises a ConfigError in a line search that communicates between workers.
         """
-        # What a closure sends is not the optimizer's own.
+        # A closure's collectives must not be attributed to the optimizer.
         self._calls_before_inner = self._calls if closure is None else None
         if closure is None or len(self._across) < 2:
             return closure
@@ -97,7 +97,7 @@ class ProgramTraffic:
             return
         if self._calls_before_inner not in (None, self._calls):
             self._name_inner()
-        # Collectives that compiled code or C++ calls show only in torch's own count.
+        # Collectives from compiled code or C++ appear only in torch's own count.
         before, self._sequence = self._sequence, collectives()
         unseen = self._sequence - before > self._default_calls and not self._worker.stats.unknown
         self._unseen_row = self._unseen_row + 1 if unseen else 0
@@ -123,7 +123,7 @@ class ProgramTraffic:
             self._largest, self._line = size, _calling_line()
 
     def _sharing(self, group: dist.ProcessGroup) -> int:
-        """Returns how many ranks of a group share this one's link; 0 if it has no others."""
+        """Returns how many of a group's ranks share this rank's link; 0 if all of them do."""
         if self._worker.stats.shared.ranks == 1:
             return 1
         ranks = {*dist.get_process_group_ranks(group)}
@@ -173,9 +173,9 @@ def link_bytes(method: str, sizes: Sequence[int], N: int) -> int:
     """Returns the bytes that a collective puts on a rank's link, in its busier direction.
 
     Args:
-        method: of `ProcessGroup`.
-        sizes: bytes of the tensors in its first two arguments.
-        N: ranks of the group.
+        method: the name of the `ProcessGroup` method.
+        sizes: the bytes of the tensors in the method's first two arguments.
+        N: the number of ranks in the group.
 
     Example:
         >>> link_bytes("allreduce", [4000, 0], 4), link_bytes("broadcast", [4000, 0], 4)
@@ -186,7 +186,7 @@ def link_bytes(method: str, sizes: Sequence[int], N: int) -> int:
     most = max(sizes, default=0)
     if method.startswith("allreduce"):
         return ring_bytes(most, N)
-    # Of a tensor with a part for each rank, this rank's own part stays here.
+    # If a tensor has one part per rank, this rank's own part is not sent.
     parts = most * (N - 1) // N
     if method.replace("_", "").startswith("alltoall"):
         return parts
@@ -199,7 +199,7 @@ def _start_watching() -> None:
 
 
 def _called(group: Any, method: str, arguments: Sequence[Any]) -> None:
-    # Frames and sums of rounds are counted where they are made.
+    # The frames and all-reduces of rounds are counted where they are issued.
     if (
         _WATCHING
         and _first_frame(("torch",), sys._getframe(1))[1] != "thinwire.transport.ranks.groups"
@@ -215,7 +215,7 @@ def _size(held: object) -> int:
 
 
 def _calling_line() -> str:
-    """Returns the program's line that sends, and its caller: the first is often in a helper."""
+    """Returns the script's line that communicates, and its caller, as it may be in a helper."""
     frames = [_first_frame(PASS_ON, sys._getframe(1))[0]]
     if (caller := frames[0].f_back) is not None:
         frames.append(_first_frame(PASS_ON, caller)[0])
@@ -224,7 +224,7 @@ def _calling_line() -> str:
 
 
 def _first_frame(skipped: Sequence[str], frame: FrameType) -> tuple[FrameType, str]:
-    """Returns the first of a frame and its callers that is outside these packages, and its module.
+    """Returns the innermost stack frame outside the `skipped` packages, and its module name.
 
     thinwire's own watchers, and the core of Lightning, are always skipped.
     """

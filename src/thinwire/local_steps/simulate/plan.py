@@ -1,18 +1,19 @@
-"""Plan: an estimate of what each method would cost over a given link.
+"""Estimates the cost of each method over a given link.
 
-seconds of a round = H step + talk + tcp + code
-talk   the round's frames in virtual time: bytes with headers at line rate; one latency a step;
-       `message` s of software a frame
-tcp    what slow start, the send buffer and loss add to that on a long line; see `simulate.tcp`
-code   what coding adds to that: `own` s an entry before a round's first frame, and `decode` s an
-       entry for each message that arrives, when it arrives; and the time to even out an update
-utilisation = H step / seconds of a round
+seconds per round = H step + talk + tcp + code
+talk   the round's frames in virtual time: bytes with headers at the link's rate, one latency per
+       communication step, and `message` s of software overhead per frame
+tcp    the delay from slow start, the send buffer and loss on a long link; see `simulate.tcp`
+code   the compression time: `own` s per element before a round's first frame, `decode` s per
+       element for each message when it arrives, and the time to orthogonalize an update
+utilisation = H step / seconds per round
 
-It also chooses H, lateness and fragments with which the default's rounds overlap the local steps.
+It also chooses H, `late` and `fragments` so that the default method's rounds overlap local steps.
 
-seconds of a round of a fragment = talk + tcp + code, as in a plan for an F-th of the model
-late      the local steps in that time, and a tenth more
-H         at least 4 late; F rounds must fit into H steps; and evening, which is never late
+seconds per round of a fragment = talk + tcp + code, as in a plan for 1/F of the model
+late      the number of local steps in that time, plus 10%
+H         at least 4 late, long enough for F rounds, and long enough to amortize orthogonalization,
+          which never overlaps local steps
 """
 
 from __future__ import annotations
@@ -68,27 +69,30 @@ from thinwire.local_steps.worker.summary import expected_bytes
 
 MOST_WORKERS = 1024
 MOST_SHARDS = 4096
-"""Ranks of a worker."""
+"""The maximum number of ranks per worker."""
 USUAL_STEPS = 10_000
-"""Steps of a run if no number is given."""
+"""The default number of steps in a run."""
 LEAST_ROUNDS = 10
-"""With fewer rounds the workers' models drift far apart, and are averaged too seldom."""
+"""With fewer rounds than this, the workers' models are averaged too seldom, and drift far apart."""
 COSTLY = 16
-"""A larger H costs some tasks of the suite a few percent of loss."""
+"""An H above this value worsens the loss by a few percent on some tasks of the suite."""
 MOST_H = 512
 """The largest H that was measured here, so no larger one is recommended."""
 VECTORS_OF_A_ROUND = 5
-"""Vectors beside anchor and state: parameters, delta, u, direction and the new anchor."""
+"""The number of temporary vectors in a round: parameters, delta, u, direction and new anchor."""
 SLICE = 1 / 3
-"""Bytes for each parameter that the temporaries of a round in place take; see `slice_bytes`."""
+"""The bytes per parameter for the temporaries of an in-place round; see `slice_bytes`."""
 BUFFERS = 32 << 20
-"""Bytes of such a round that do not grow with the model: pieces of 2^20 entries as float32, free
-memory that is kept for reuse, and the transport's windows. Measured."""
+"""The measured bytes of an in-place round that do not grow with the model: float32 pieces of 2^20
+elements, free memory that is kept for reuse, and the transport's windows."""
 AS_TOKENS = 512
-"""Evening is matrix products, like a local step, and takes about as long as one on so many tokens.
-That is an estimate for a GPU; a CPU takes a shortcut, and needs less (bench/results/kernels.md)."""
+"""Orthogonalization takes about as long as a local step on this many tokens.
+
+Both consist of matrix products. This is an estimate for a GPU; a CPU takes a shortcut and needs
+less time (bench/results/kernels.md).
+"""
 COPIES = 6
-"""Temporaries of evening, each of the size of a batch of matrices."""
+"""The number of temporaries in orthogonalization, each the size of a batch of matrices."""
 
 CIFAR = 'a ResNet on CIFAR-10, beside DDP; see the manual\'s page "The two papers"'
 SUITE = "see the manual's page \"Thirteen tasks with DDP's own settings\""
@@ -99,24 +103,24 @@ NOTHING = "not measured here"
 
 @dataclass(frozen=True)
 class Coding:
-    """What coding costs on one machine.
+    """The time that compression and decompression take on one machine.
 
     Args:
-        own: seconds for each entry of the model to make a worker's own message and residual, and
-            to take the outer step.
-        decode: seconds for each entry of the model to decode another worker's message and add it.
+        own: seconds per model element to compute a worker's own message and residual, and to take
+            the outer step.
+        decode: seconds per model element to decode another worker's message and add it.
     """
 
     own: float = 0.0
     decode: float = 0.0
 
     def on(self, compute: Compute, sizes: Sizes, shards: int = 1) -> Compute:
-        """Returns `compute` with the time that coding takes for a model of these sizes.
+        """Returns `compute` with the compression times for a model of these sizes.
 
         Args:
-            compute: without coding.
+            compute: the compute times without compression.
             sizes: the sizes of one rank's frames.
-            shards: ranks of a worker, each of which codes its own at the same time.
+            shards: the number of ranks per worker, which compress their parts in parallel.
         """
         decode = self.decode * sizes.d / (shards * sizes.whole)
         return replace(compute, own=self.own * sizes.d, decode=decode)
@@ -124,21 +128,21 @@ class Coding:
 
 @dataclass(frozen=True)
 class Job:
-    """What is to be trained, with how many workers and over which links.
+    """A training job to plan: the model's size, the workers and their links.
 
     Args:
-        params: d.
-        step: seconds of a local step without communication, while all workers compute.
-        workers: N.
-        link: each worker's link; its loss slows TCP down.
-        utilisation: the part of the time that machines shall compute.
-        message: seconds that software adds to each latency.
-        coding: by a method's name, for those where it is known.
-        cores: of the machine on which all workers run; None if each has its own.
-        shards: ranks of a worker, which hold one replica together and share its link.
-        steps: local steps that each worker takes in the whole run.
-        channels: of all the model's BatchNorm layers together; rounds share their statistics.
-        tokens: in one local step of a worker; None leaves out the time to even out an update.
+        params: the number of parameters, d.
+        step: seconds per local step without communication, while all workers compute.
+        workers: the number of workers, N.
+        link: each worker's link; its packet loss slows TCP down.
+        utilisation: the target fraction of the time that machines spend computing.
+        message: seconds of software overhead that are added to each latency.
+        coding: the compression times by method name, where they are known.
+        cores: the core count of the machine that all workers share; None if each has its own.
+        shards: the number of ranks per worker, which hold one replica together and share its link.
+        steps: the number of local steps that each worker takes in the whole run.
+        channels: the total channel count of all BatchNorm layers, whose statistics rounds share.
+        tokens: the tokens in one local step of a worker; None ignores the orthogonalization time.
 
     Raises:
         ConfigError: a number is out of range.
@@ -188,11 +192,11 @@ class Job:
 
     @property
     def most_H(self) -> int:
-        """The most local steps a round that may be recommended."""
+        """The largest H that a plan may recommend."""
         return max(1, min(MOST_H, self.steps // LEAST_ROUNDS))
 
     def H_for(self, pause: float) -> int:
-        """Returns the smallest H that keeps machines busy if a round takes so many seconds."""
+        """Returns the smallest H that reaches the target utilisation, given seconds per round."""
         asked = self.utilisation / (1 - self.utilisation)
         return max(1, math.ceil(asked * pause / self.step - 1e-9))
 
@@ -213,22 +217,22 @@ class Job:
 
     @property
     def far(self) -> bool:
-        """Whether the transport takes the line for a long one."""
+        """Whether the link's round trip is long enough that the transport treats it as far."""
         return 2 * self.link.latency >= FAR
 
     @property
     def links(self) -> list[Link]:
-        """The workers' links in virtual time, which leaves their loss to `simulate.tcp`."""
+        """The workers' links for virtual time, without the loss, which `simulate.tcp` models."""
         return [replace(self.link, latency=self.link.latency + self.message, loss=0)] * self.workers
 
     @property
     def part(self) -> int:
-        """Parameters that one rank holds."""
+        """The number of parameters that one rank holds."""
         return math.ceil(self.params / self.shards)
 
 
 def check_shards(shards: int, params: int) -> None:
-    """Raises a ConfigError unless so many ranks can hold a model of that size together."""
+    """Raises a ConfigError unless `params` parameters can be sharded over `shards` ranks."""
     if not 1 <= shards <= min(MOST_SHARDS, params):
         raise ConfigError(
             f"{shards:,} ranks cannot hold {params:,} parameters together here; write --shards 8, "
@@ -238,22 +242,22 @@ def check_shards(shards: int, params: int) -> None:
 
 @dataclass(frozen=True)
 class Cost:
-    """What one method costs.
+    """The bytes, time and memory that one method needs per round.
 
     Args:
         option: the method.
-        sent: bytes that the busiest worker sends a round.
-        received: bytes that the busiest worker receives a round.
-        talk: seconds that frames add to a round, once the run has settled.
-        code: seconds that coding adds to a round.
-        H: the method's own local steps a round.
-        H_needed: the smallest H that reaches the job's utilisation, even if the method cannot have
-            it; see `possible`.
-        kept: bytes that a rank keeps from round to round beside the model.
-        peak: further bytes while its densest round runs.
-        exact: whether sizes are exact, not expected.
-        tcp: seconds that TCP adds to `talk`, since it cannot fill a long line.
-        evening: the part of `code` that evens out the update; no local step runs beside it.
+        sent: bytes that the busiest worker sends per round.
+        received: bytes that the busiest worker receives per round.
+        talk: seconds that communication adds to a round in the steady state.
+        code: seconds that compression adds to a round.
+        H: the method's own number of local steps per round.
+        H_needed: the smallest H that reaches the job's utilisation, even if the method does not
+            support it; see `possible`.
+        kept: bytes that a rank keeps between rounds, in addition to the model.
+        peak: additional bytes during the rank's densest round.
+        exact: whether the sizes are exact rather than expected values.
+        tcp: seconds that TCP adds to `talk`, since it cannot saturate a long link.
+        evening: the part of `code` spent on orthogonalization, which never overlaps local steps.
     """
 
     option: Option
@@ -271,7 +275,7 @@ class Cost:
 
     @property
     def wire(self) -> float:
-        """Seconds that a round waits for the line."""
+        """Seconds that a round waits for the link."""
         return self.talk + self.tcp
 
     @property
@@ -281,15 +285,15 @@ class Cost:
 
     @property
     def possible(self) -> bool:
-        """Whether the method can have the H that it needs: some take one step a round."""
+        """Whether the method supports the H that it needs; some take only one step per round."""
         return self.option.chooses_H or self.H_needed <= self.H
 
     def seconds(self, H: int, step: float) -> float:
-        """Returns the seconds of a round of H steps."""
+        """Returns the duration in seconds of a round with H steps of `step` seconds each."""
         return H * step + self.pause
 
     def utilisation(self, H: int, step: float) -> float:
-        """Returns the part of a round of H steps in which machines compute."""
+        """Returns the fraction of a round of H steps that machines spend computing."""
         return H * step / self.seconds(H, step)
 
 
@@ -297,7 +301,7 @@ def costs(job: Job) -> list[Cost]:
     """Returns the cost of each method for a job.
 
     Args:
-        job: what is to be trained.
+        job: the training job.
     """
     return [cost(option, job) for option in options()]
 
@@ -307,7 +311,7 @@ def cost(option: Option, job: Job) -> Cost:
 
     Args:
         option: the method.
-        job: what is to be trained.
+        job: the training job.
 
     Example:
         >>> ring = next(o for o in options() if o.name == "8-bit ring")
@@ -342,12 +346,12 @@ def cost(option: Option, job: Job) -> Cost:
 
 
 def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
-    """Returns the seconds that TCP adds to a round, by the busiest connection of a rank.
+    """Returns the seconds that TCP adds to a round, estimated from a rank's busiest connection.
 
     Args:
-        method: what the workers send.
-        job: on which links.
-        talk: the round's seconds without TCP.
+        method: the exchange and its frame sizes.
+        job: the training job, which specifies the links.
+        talk: the round's duration in seconds, without TCP's delays.
         idle: seconds between two rounds.
     """
     N, most = job.workers, 0.0
@@ -358,36 +362,36 @@ def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
         if n:
             most = max(most, stall(n, n / (own * job.shards), job.link, idle))
             line = job.link.seconds(own * job.shards) + job.link.latency
-    # Windows also open while a round waits between its steps.
+    # TCP windows also grow while a round waits between its communication steps.
     return max(0.0, most - max(0.0, talk - line)) if most else 0.0
 
 
 def relative_size(compressor: Compressor, exchange: Exchange, N: int, round: int) -> float:
-    """Returns a round's bytes on the busiest link, divided by those of a run's last rounds."""
+    """Returns a round's bytes on the busiest link, relative to a steady-state round."""
     own = link_bytes(compressor.in_round(round), exchange, N)
     return own / link_bytes(compressor.settled, exchange, N)
 
 
 @lru_cache(maxsize=1024)
 def link_bytes(compressor: Compressor, exchange: Exchange, N: int) -> int:
-    """Returns the bytes on the busiest link in one round, as a proportion to other compressors'."""
-    # Only the proportion counts, so a small model and a few workers stand for all.
+    """Returns a round's bytes on the busiest link, valid only relative to other compressors."""
+    # Only the ratio matters, so a small model and a few workers are representative.
     method = Method(exchange, Sizes(compressor, 1 << 17), 1)
     ended = run_sizes(method, [Link(1e9, 0.0)] * min(N, 8), 1, Compute(1.0))
     return max(*ended.sent, *ended.received)
 
 
 def early_rounds(compressor: Compressor, exchange: Exchange, N: int, rounds: int) -> int:
-    """Returns what the first rounds of a run cost in addition, as a number of later rounds.
+    """Returns the extra cost of a run's first rounds, in units of steady-state rounds.
 
-    If later rounds keep fewer entries, a plan shows the cost of one of those. The first rounds of a
-    run send more, once.
+    With a sparsity warm-up, a plan shows the cost of a steady-state round. The first rounds of a
+    run send more, which is a one-time cost.
 
     Args:
-        compressor: the method's.
-        exchange: the method's; replies need not shrink as fast as updates.
-        N: workers.
-        rounds: how long the run is.
+        compressor: the method's compressor.
+        exchange: the method's exchange. Its replies need not shrink as fast as the updates.
+        N: the number of workers.
+        rounds: the number of rounds in the run.
 
     Example:
         >>> early_rounds(TopK(density=0.01), Gather(), 4, 1000)
@@ -404,14 +408,14 @@ def early_rounds(compressor: Compressor, exchange: Exchange, N: int, rounds: int
 
 
 def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
-    """Returns the seconds of a whole run, and the bytes on its busiest link.
+    """Returns the duration of a whole run in seconds, and the bytes on its busiest link.
 
-    The workers are taken to start from equal models, so that no first model is sent.
+    It assumes that the workers start from equal models, so that no initial model is sent.
 
     Args:
-        cost: the method's.
-        H: its local steps a round.
-        job: what is trained, for `job.steps`.
+        cost: the method's cost per round.
+        H: the number of local steps per round.
+        job: the training job, which runs for `job.steps` steps.
     """
     rounds, preset = max(1, job.steps // H), cost.option.preset
     early = early_rounds(preset["compressor"], preset["exchange"], job.workers, rounds)
@@ -423,7 +427,7 @@ def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
 def _settled(
     method: Method, links: list[Link], compute: Compute
 ) -> tuple[float, list[int], list[int]]:
-    """Returns the seconds of a settled round, and the bytes that each rank sends and receives.
+    """Returns a steady-state round's seconds, and the bytes that each rank sends and receives.
 
     The first round may measure something, and workers that share cores drift apart for a while.
     """
@@ -437,16 +441,16 @@ def _settled(
 
 
 def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
-    """Returns the bytes that the busiest rank keeps, and those that its densest round adds.
+    """Returns the busiest rank's persistent bytes, and the extra bytes of its densest round.
 
-    A round in place holds all its frames until it applies them. A master, gossip and the
-    engine's all-reduce also make whole vectors.
+    An in-place round holds all its frames until it applies them. A master, gossip and the backend's
+    all-reduce also allocate full-size vectors.
 
     Args:
         preset: the method.
-        d: parameters that the rank holds.
-        N: workers.
-        received: bytes that it receives in a settled round; only other rounds need it.
+        d: the number of parameters that the rank holds.
+        N: the number of workers.
+        received: the bytes received in a steady-state round; unused for in-place rounds.
 
     Example:
         >>> kept, peak = memory(qsparse_local_sgd(), 1_000_000_000, 8, 0)
@@ -468,17 +472,17 @@ def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
 
 
 def orthogonalization_bytes(d: int, device: str) -> int:
-    """Returns the memory in which a rank evens out an update of d entries, on "cpu" or "cuda"."""
+    """Returns the bytes needed to orthogonalize an update of d elements, on "cpu" or "cuda"."""
     return 2 * d + 4 * COPIES * min(d, BATCH[device])
 
 
 def _bytes_an_entry(C: Compressor) -> float:
-    """Returns the bytes of one round's frame for each entry of the model."""
+    """Returns the size of one round's frame, in bytes per model element."""
     return expected_bytes(C, Spans.of(TENSOR)) / TENSOR
 
 
 def _frames_held(exchange: Exchange, C: Compressor, N: int, frame: float, feedback: bool) -> float:
-    """Returns the bytes of the frames that a rank holds, given those of a whole update."""
+    """Returns the size of all frames that a rank holds, given the size of one full update."""
     if isinstance(exchange, Auto):
         exchange, _ = exchange.choose(C, N)
     gathers = isinstance(exchange, Ring) and exchange.choose(C)[0] == "gather"
@@ -492,18 +496,18 @@ def _frames_held(exchange: Exchange, C: Compressor, N: int, frame: float, feedba
 
 
 def default_of(found: Sequence[Cost]) -> Cost:
-    """Returns the default's cost, of those of all methods."""
+    """Returns the default method's entry from the costs of all methods."""
     return next(each for each in found if each.option.name == DEFAULT)
 
 
 def advice(job: Job, found: list[Cost]) -> tuple[Cost, int, str]:
-    """Returns the method to take, a fixed H for it, and the reason, in a sentence or two.
+    """Returns the recommended method, a fixed H for it, and the reason in a sentence or two.
 
-    That is the default, unless the link is fast enough for DDP. Some methods send less, but none
-    has been compared with DDP's loss on as many tasks.
+    It recommends the default method, unless the link is fast enough for DDP. Some methods send
+    less, but none has been compared with DDP's loss on as many tasks.
 
     Args:
-        job: what is to be trained.
+        job: the training job.
         found: the cost of each method.
     """
     asked, plain, best = f"{job.utilisation:.0%}", found[0], default_of(found)
@@ -522,22 +526,22 @@ def advice(job: Job, found: list[Cost]) -> tuple[Cost, int, str]:
 
 
 def quicker(job: Job, found: Sequence[Cost]) -> Cost | None:
-    """Returns a method that needs at most half the default's H, if that H is long; else None."""
+    """Returns a method that needs at most half the default's H, if that H is large; else None."""
     needed = default_of(found).H_needed
     most = min(needed // 2, job.most_H) if needed > COSTLY else 0
-    # The table begins with the methods that drop least.
+    # The table begins with the methods that compress least.
     return next((c for c in found if c.option.chooses_H and c.H_needed <= most), None)
 
 
 @dataclass(frozen=True)
 class Option:
-    """One line of a plan's table.
+    """One row of a plan's table.
 
     Args:
-        name: as in the table.
-        code: the Python code that creates it, with {H} to fill in if the method has a choice of it.
-        preset: the method.
-        quality: what was measured of its quality, and where.
+        name: the method's name in the table.
+        code: the Python code that creates the method, with an {H} placeholder if H can be chosen.
+        preset: the method's settings.
+        quality: a summary of the method's measured quality, and where to find the results.
     """
 
     name: str
@@ -552,7 +556,7 @@ class Option:
 
     @property
     def chooses_H(self) -> bool:
-        """Whether its code takes an H; else the method takes one step a round."""
+        """Whether H can be chosen; otherwise the method takes one step per round."""
         return "{H}" in self.code
 
 
@@ -634,23 +638,23 @@ def options() -> tuple[Option, ...]:
 
 FRAGMENTS = (1, 2, 4, 8)
 SPARE = 1.1
-"""A round gets so many times the steps that it needs, since some rounds take longer."""
+"""The safety factor on the local steps that a round overlaps, since some rounds take longer."""
 SHARE = 4
-"""A round that is late by up to H / SHARE steps costs little more loss than one on time."""
+"""A round that is late by up to H / SHARE steps gives little more loss than one on time."""
 LOOKED_AT = 8
-"""The utilisation is measured over so many times H steps."""
+"""The utilisation is measured over this many periods of H steps."""
 
 
 @dataclass(frozen=True)
 class Overlapped:
-    """A method whose rounds run while local steps go on.
+    """A method whose rounds overlap local steps.
 
     Args:
         option: the method.
-        H: local steps from a tensor's round to its next.
-        late: local steps that a round may take.
-        fragments: parts of the model that take turns.
-        utilisation: the part of virtual time in which machines compute.
+        H: the number of local steps between two rounds of the same tensor.
+        late: the number of local steps that a round may overlap.
+        fragments: the number of model parts, which are exchanged in turn.
+        utilisation: the fraction of virtual time that machines spend computing.
     """
 
     option: Option
@@ -661,7 +665,7 @@ class Overlapped:
 
     @property
     def code(self) -> str:
-        """The arguments of `LocalSGD` that make it."""
+        """The `LocalSGD` arguments for this method, as source code."""
         turns = "" if self.fragments == 1 else f", fragments={self.fragments}"
         return f"**{self.option.code.format(H=self.H)}, late={self.late}{turns}"
 
@@ -670,7 +674,7 @@ def overlapped(job: Job, found: Sequence[Cost]) -> Overlapped | None:
     """Returns an overlap that keeps machines busy; None if none is needed or possible.
 
     Args:
-        job: what is to be trained.
+        job: the training job.
         found: the cost of each method if local steps wait for its rounds.
     """
     if found[0].H_needed == 1:
@@ -688,7 +692,7 @@ def overlapped(job: Job, found: Sequence[Cost]) -> Overlapped | None:
 
 
 def _steps(option: Option, job: Job, F: int) -> int:
-    """Returns the local steps that a round of one of F parts of the model takes."""
+    """Returns the number of local steps that a round of 1/F of the model must overlap."""
     part = replace(job, params=max(job.shards, job.params // F), tokens=None)
     return max(1, math.ceil(SPARE * cost(option, part).pause / job.step))
 

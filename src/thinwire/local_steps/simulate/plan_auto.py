@@ -1,4 +1,4 @@
-"""What a whole run of the default costs with `H="auto"`: a run's forecast, on a plan's times."""
+"""Forecasts a whole run of the default method with `H="auto"`, using a plan's timings."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from thinwire.local_steps.worker.summary import expected_bytes
 
 @dataclass(frozen=True)
 class AutoPlan:
-    """A run of `thinwire run` without an option.
+    """The forecast for `thinwire run` without any options.
 
     Args:
-        H: local steps of its later rounds.
-        late: local steps that each of these overlaps.
-        rounds: how many it has.
-        seconds: how long it takes.
-        utilisation: the part of that time in which machines train.
-        busiest_link: bytes on that link, if all workers start from the same model.
+        H: the number of local steps per round in the later rounds.
+        late: the number of local steps that each later round overlaps.
+        rounds: the number of rounds in the run.
+        seconds: the duration of the run.
+        utilisation: the fraction of that time that machines spend training.
+        busiest_link: the bytes on the busiest link, if all workers start from the same model.
     """
 
     H: int
@@ -40,7 +40,7 @@ class AutoPlan:
 
 
 def auto_plan(job: Job, cost: Cost) -> AutoPlan:
-    """Returns what `H="auto"` makes of a job between peers, given the default's later rounds."""
+    """Forecasts a peer-to-peer job with `H="auto"`, given the default's steady-state cost."""
     C = cost.option.preset["compressor"]
     exchange = cost.option.preset["exchange"]
     updates = max(cost.sent, cost.received) - job.statistics
@@ -59,14 +59,14 @@ def auto_plan(job: Job, cost: Cost) -> AutoPlan:
 
 
 def link_to_store(job: Job) -> MeasuredLink:
-    """Returns what a machine's probe would find on a job's link."""
+    """Returns the measurements that a machine's probe would report for a job's link."""
     up = job.link.seconds(TENSOR) / TENSOR
     down = job.link.seconds(TENSOR, downwards=True) / TENSOR
     return MeasuredLink(2 * job.link.latency, up, down)
 
 
 def joined_forecast(job: Job, cost: Cost, kind: RouteKind) -> Forecast:
-    """Returns the whole run of a job in join mode, given the cost of the default."""
+    """Forecasts a whole run in join mode, given the cost of the default method."""
     C: Compressor = cost.option.preset["compressor"]
     route = Route(kind, job.workers)
     spans = Spans.of(min(job.params, TENSOR))

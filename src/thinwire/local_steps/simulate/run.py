@@ -1,4 +1,4 @@
-"""Runs of N workers in virtual time, with real training or with the sizes of frames alone."""
+"""Simulates N workers in virtual time, with real training or with frame sizes alone."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from thinwire.transport.ranks.work import Await, Begin, Work
 
 R = TypeVar("R")
 MOST_FRAMES = 5_000_000
-"""The most frames of one round; each takes about 100 bytes of memory."""
+"""The maximum number of frames in one round; each takes about 100 bytes of memory."""
 AllDid = Callable[[int], None]
 """Called with the number of rounds that all workers have finished."""
 
@@ -45,16 +45,16 @@ OnRound = Callable[[int, int], None]
 
 @dataclass(frozen=True)
 class Method:
-    """What workers send, and how often.
+    """The communication pattern of a simulated run: its exchange, frame sizes and schedule.
 
     Args:
-        exchange: the workers'.
-        sizes: of its frames; if several ranks hold a replica together, of each rank's.
-        H: local steps of a round.
-        shards: how many ranks hold a replica together; their frames leave as one.
-        late: local steps that go on while a round is on its way; see `LocalSGD`.
-        fragments: parts of the model that take turns.
-        far: whether frames take the few hops that they do on a long line.
+        exchange: the workers' exchange.
+        sizes: the frame sizes; per rank, if several ranks hold a replica together.
+        H: the number of local steps per round.
+        shards: the number of ranks that hold a replica together; their frames are sent as one.
+        late: the number of local steps that overlap a round; see `LocalSGD`.
+        fragments: the number of model parts, which are exchanged in turn.
+        far: whether frames take routes with few hops, as they do on a high-latency link.
     """
 
     exchange: Exchange
@@ -66,7 +66,7 @@ class Method:
     far: bool = False
 
     def of_round(self, round: int) -> Sizes:
-        """Returns the sizes of the frames of that round, of the part whose turn it is."""
+        """Returns the frame sizes of a round, for the fragment that it exchanges."""
         F, model = self.fragments, self.sizes.model
         if F == 1:
             return self.sizes
@@ -88,15 +88,15 @@ def run_sizes(
     """Runs N workers whose frames have a size and no content; no tensor is allocated.
 
     Args:
-        method: what they send, and how often.
-        links: one of each worker.
-        rounds: how many to run.
-        compute: how long their steps take, and the seed of the run.
+        method: the communication pattern.
+        links: one link per worker.
+        rounds: the number of rounds to run.
+        compute: the step times, and the seed of the run.
         on_rounds: called now and then with the number of rounds that all workers have finished.
-        timeline: records what each worker does when; slower.
+        timeline: records each worker's activity, which slows the simulation down.
 
     Raises:
-        ConfigError: what they send depends on more than sizes, or is too much.
+        ConfigError: the method's traffic depends on more than sizes, or has too many frames.
 
     Example:
         >>> from thinwire import QSGD, Gossip
@@ -138,13 +138,13 @@ def run_training(
     """Trains real workers with real frames, each decoded once however many receive it.
 
     Args:
-        workers: one on each `Seat`, in the order in which a `LockStep` takes them.
-        closures: one of each worker: takes the number of a step, and computes its gradients.
-        links: one of each worker, or of each site if several ranks hold a replica together.
-        rounds: how many each worker runs.
-        compute: how long their steps take.
-        on_round: called after each round of a worker: its rank, the round, and virtual seconds.
-        timeline: records what each worker does when.
+        workers: one optimizer per `Seat`, in the order that `LockStep` expects.
+        closures: one per worker. It takes a step's number, and computes that step's gradients.
+        links: one link per worker, or per site if several ranks hold a replica together.
+        rounds: the number of rounds that each worker runs.
+        compute: the step times.
+        on_round: called after each round of a worker with its rank, the round and virtual seconds.
+        timeline: records each worker's activity.
 
     Raises:
         ConfigError: the workers have different settings, need a hub, or send too much.
@@ -197,13 +197,13 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
     """Raises an error if a method cannot be simulated or would send too many frames in a round.
 
     Args:
-        method: what the workers send, and how often.
-        N: workers.
+        method: the communication pattern.
+        N: the number of workers.
         seed: the run's seed.
-        each: real frames for each frame of the method.
+        each: the number of real frames per frame of the method.
 
     Raises:
-        ConfigError: it names the limit, or the settings that do not go together.
+        ConfigError: the frame limit is exceeded, or the settings are incompatible.
     """
     if isinstance(method.H, Timed) and (method.late or method.fragments > 1 or method.shards > 1):
         raise ConfigError(
@@ -221,8 +221,8 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
 def too_many_frames(method: Method, N: int, seed: int, each: int = 1) -> bool:
     """Returns whether a round has more frames than one process can simulate."""
     if type(method.exchange).traffic is Exchange.traffic:
-        return False  # It sends a frame or two a worker, or is refused elsewhere.
-    # The last rank stands for all, since it is no master by default.
+        return False  # It sends one or two frames per worker, or is rejected elsewhere.
+    # The last rank is representative, since by default it is not the master.
     coroutine = method.exchange.traffic(TrafficContext(N - 1, N, 0, seed, method.sizes))
     sent = 0
     with suppress(StopIteration):
@@ -259,10 +259,11 @@ def trains(
     """The program of a worker that takes real local steps and sends real frames, in virtual time.
 
     Args:
-        worker: on a `Seat`.
-        closure: takes the number of a step, and computes its gradients.
-        rounds: how many to run; if workers send at gaps of their own, as many of the longest gap.
-        compute: how long a step takes.
+        worker: an optimizer on a `Seat`.
+        closure: takes a step's number, and computes that step's gradients.
+        rounds: the number of rounds to run. If each worker sends on its own schedule, the run
+            lasts this many times the longest gap.
+        compute: the step times.
         on_round: called after each round.
     """
     rank, step, took = worker.worker.place[0], 0, 0
@@ -273,7 +274,7 @@ def trains(
     worker.runner.use_clock(lambda: passed)
     while worker.round < rounds if steps is None else step < steps:
         if step == took:
-            # In one piece, as in `sized_worker`: nobody else takes a shared core between two steps.
+            # One span per round, as in `sized_worker`, so a shared core is held between steps.
             one = overlapped or steps is not None
             n = 1 if one else compute.steps_of_round(worker.H, worker.round, rank, step)
             took = step + n
@@ -301,15 +302,15 @@ def sized_worker(
     shards: int = 1,
     far: bool = False,
 ) -> Program[None]:
-    """The program of a worker as in `trains`, without tensors: its frames have a size only.
+    """The program of a worker without tensors: like `trains`, but its frames have only a size.
 
     Args:
-        exchange: the worker's.
-        sizes: of the frames.
-        seat: this worker's rank, and N.
-        H: local steps of a round.
-        rounds: how many to run.
-        compute: how long a step takes, and the seed of the run.
+        exchange: the worker's exchange.
+        sizes: the frame sizes.
+        seat: this worker's rank, and the number of workers.
+        H: the number of local steps per round.
+        rounds: the number of rounds to run.
+        compute: the step times, and the seed of the run.
         on_round: called after each round.
         shards: as in `Method`.
         far: as in `Method`.
@@ -329,13 +330,13 @@ def sized_worker(
 def late_sized_worker(
     method: Method, seat: tuple[int, int], rounds: int, compute: Compute, on_round: OnRound
 ) -> Program[None]:
-    """The same as `sized_worker`, for rounds that are late or take turns.
+    """Like `sized_worker`, for rounds that overlap local steps or exchange fragments.
 
     Args:
-        method: what this worker sends, and how often.
-        seat: its rank, and N.
-        rounds: how many to run.
-        compute: how long a step takes, and the seed of the run.
+        method: the communication pattern.
+        seat: this worker's rank, and the number of workers.
+        rounds: the number of rounds to run.
+        compute: the step times, and the seed of the run.
         on_round: called after each round.
     """
     (rank, N), F = seat, method.fragments
@@ -365,7 +366,7 @@ def late_sized_worker(
 
 
 def trains_beside(worker: LocalSGD, rank: int, compute: Compute) -> Program[None]:
-    """Does what follows a local step if rounds are late or take turns, with the time for coding."""
+    """Runs one step of a worker with late or fragmented rounds, adding the compression time."""
     coroutine, answer, own = worker.steps_beside(), None, compute.own
     try:
         while True:
@@ -391,7 +392,7 @@ def trains_beside(worker: LocalSGD, rank: int, compute: Compute) -> Program[None
 def _coded(
     coroutine: CommCoroutine[R], rank: int, compute: Compute
 ) -> Generator[CommOp | Busy, CommResult, R]:
-    """Runs a coroutine, and takes time to code its message and to decode what it receives."""
+    """Runs a coroutine, adding the time to compress its message and decode received frames."""
     try:
         ask = next(coroutine)
         if compute.own:

@@ -1,13 +1,13 @@
-"""What TCP adds to the time of a round on a long line, with Linux's default settings.
+"""Estimates the time that TCP adds to a round on a high-latency link, with Linux's defaults.
 
-A connection carries one window in a round trip, so a window below rate x trip leaves the line idle.
+A connection carries one window per round trip, so a window below rate x RTT leaves the link idle.
 
-    after a pause   the window is 10 packets, and doubles in each trip (slow start)
-    send buffer     it holds at most 3 MiB, the data in a socket's buffer of 4 MiB
-    loss p          it holds about 0.8 / sqrt(p) packets, since each lost one shrinks it
+    after a pause   the window is 10 packets, and doubles every round trip (slow start)
+    send buffer     the window is at most 3 MiB, the payload of a 4 MiB socket buffer
+    loss p          the window is about 0.8 / sqrt(p) packets, since each lost packet shrinks it
 
-That is so with Cubic and Reno; BBR hardly slows down for loss.
-bench/netlab/plan_lines.py compares this with rounds on such lines.
+This holds for Cubic and Reno; BBR hardly slows down under loss.
+bench/netlab/plan_lines.py compares this model with rounds on such links.
 """
 
 from __future__ import annotations
@@ -26,16 +26,17 @@ from thinwire.transport.ranks.process_group import MESSAGE
 FIRST = 10 * SEGMENT
 BUFFER = 3 << 20
 LOSSY = 0.8 * SEGMENT
-"""Bytes of a window, times sqrt(p). Measured with Cubic on the slowest of 4 to 8 connections,
-which ends the round; the mean connection has more."""
+"""The window size in bytes, times sqrt(p). Measured with Cubic on the slowest of 4 to 8
+connections, which determines when the round ends; the average connection has a larger window."""
 TIMEOUT = 0.2
-"""Seconds beyond a round trip: a connection halves its window in each such time that it is idle."""
+"""An idle connection halves its window every round trip plus this many seconds."""
 
 
 def busiest_connection(traffic: Traffic, at: TrafficContext) -> tuple[int, int]:
-    """Returns the bytes that a rank sends in a round: in all, and over its busiest connection.
+    """Returns the bytes that a rank sends in a round: in total, and over its busiest connection.
 
-    On a long line the messages to one rank take several connections in turn. An all-reduce has one.
+    On a high-latency link, messages to one rank use several connections in turn. An all-reduce uses
+    a single connection.
     """
     lanes = lanes_of(at.N) if at.far else 1
     carried, messages = Counter[tuple[int, int]](), Counter[int]()
@@ -58,9 +59,9 @@ def stall(n: float, share: float, link: Link, idle: float) -> float:
     """Returns how many seconds longer a connection needs for n bytes than its link would.
 
     Args:
-        n: the bytes that it carries in a round.
-        share: its part of the link's rate, from 0 to 1.
-        link: the sender's.
+        n: the bytes that the connection carries in a round.
+        share: the connection's fraction of the link's rate, from 0 to 1.
+        link: the sender's link.
         idle: seconds from the end of a round to the next.
 
     Example:
@@ -78,5 +79,5 @@ def stall(n: float, share: float, link: Link, idle: float) -> float:
     while window < min(most, left, rate * trip):
         left, seconds = left - window, seconds + trip - window / rate
         window = min(most, 2 * window)
-    # The last window has left before its trip is over.
+    # The last window does not have to wait for its round trip to complete.
     return seconds + max(0.0, left / window - 1) * max(0.0, trip - window / rate)

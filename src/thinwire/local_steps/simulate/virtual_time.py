@@ -1,9 +1,9 @@
 """Virtual time: runs all workers in one process, and computes when modelled links deliver frames.
 
 A worker is a program: a generator that yields the communication steps of its rounds, and `Busy`
-when it computes. Work that it begins in the background (`Begin`) has a lane of its own.
-A heap of the next events is the clock, so nothing really waits. The frames of one step leave
-together when the sender's uplink is free, and share it evenly. A latency later they reach the
+when it computes. Work that it starts in the background (`Begin`) runs in a separate lane.
+The clock is a heap of pending events, so nothing really waits. The frames of one step leave
+together when the sender's uplink is free, and share it evenly. One latency later they reach the
 receiver's downlink, which takes frames one by one, in the order in which their first bits arrive.
 """
 
@@ -41,33 +41,34 @@ from thinwire.transport.ranks.work import Await, Begin, Work, WorkOp
 _FULL = float(1 << 32)
 _NORMAL = NormalDist()
 FACTOR, STRAGGLE, AWAY, AWAY_FOR = range(4)
-"""Numbers of the random draws of a worker and of each of its steps."""
+"""The indices of the random numbers that are drawn per worker and per step."""
 
 R = TypeVar("R")
 
 COMPUTE, TALK, SEND = "compute", "talk", "send"
 GOES_ON, ARRIVES, BESIDE = range(3)
-"""Events of a worker: its program goes on, a frame from it arrives, its background work goes on."""
+"""A worker's event types: its program resumes, its frame arrives, its background work resumes."""
 Span = tuple[float, float]
 
 
 @dataclass(frozen=True, repr=False)
 class Compute(Value):
-    """How long workers compute, and what delays them.
+    """A model of the workers' compute times and delays.
 
     Args:
-        step: seconds of a local step of the median worker.
-        spread: of the workers: all steps of one take step * exp(spread * normal), drawn once.
-        speeds: of the workers in turn, repeated if there are more workers: one of speed 2 takes
-            half as long.
-        straggle: chance that a step takes `straggle_by` times as long.
-        straggle_by: how many times.
-        away: chance before each step that the worker goes away, and comes back with its state.
-        away_for: seconds it stays away, on average; exponential.
-        own: seconds to code a worker's own message, once a round, before anything is sent.
+        step: seconds per local step of the median worker.
+        spread: the variation between workers. All steps of a worker take
+            step * exp(spread * normal), where the normal variate is drawn once per worker.
+        speeds: the workers' relative speeds by rank, repeated if there are more workers. A worker
+            with speed 2 takes half as long.
+        straggle: the probability that a step takes `straggle_by` times as long.
+        straggle_by: the slowdown factor of a straggling step.
+        away: the probability that a worker pauses before a step, and later returns with its state.
+        away_for: the mean duration of such a pause in seconds; it is exponentially distributed.
+        own: seconds to compress a worker's own message, once per round, before anything is sent.
         decode: seconds to decode and add each received byte, as soon as its frame is received.
-        cores: of the machine on which all workers run; None where each has its own.
-        seed: of all draws.
+        cores: the core count of the machine that all workers share; None if each has its own.
+        seed: the seed of all random numbers.
 
     Example:
         >>> Compute(0.5).seconds(rank=3, step=7)
@@ -107,7 +108,7 @@ class Compute(Value):
 
     @property
     def even(self) -> bool:
-        """Whether each step of a worker takes as long as its last."""
+        """Whether all steps of a worker take the same time."""
         return not (self.straggle or self.away)
 
     def factor(self, rank: int) -> float:
@@ -118,7 +119,7 @@ class Compute(Value):
         return usual * math.exp(self.spread * _NORMAL.inv_cdf(self._draw(rank, 0, FACTOR)))
 
     def seconds(self, rank: int, step: int) -> float:
-        """Returns how long that step of that worker takes, with an absence before it."""
+        """Returns the seconds that a worker's step takes, including any pause before it."""
         took = self.step * self.factor(rank)
         if self.straggle and self._draw(rank, step, STRAGGLE) < self.straggle:
             took *= self.straggle_by
@@ -127,19 +128,19 @@ class Compute(Value):
         return took
 
     def steps(self, rank: int, first: int, n: int) -> float:
-        """Returns how long n steps of that worker take, beginning with step `first`."""
+        """Returns the seconds that n steps of a worker take, beginning with step `first`."""
         if self.even:
             return n * self.step * self.factor(rank)
         return sum(self.seconds(rank, step) for step in range(first, first + n))
 
     def steps_of_round(self, H: HSchedule, round: int, rank: int, first: int) -> int:
-        """Returns the local steps of a worker's round: with `Timed`, those that fit into its time.
+        """Returns a worker's number of local steps in a round; with `Timed`, as many as fit.
 
         Args:
-            H: of the method.
+            H: the method's schedule of local steps.
             round: the round's number.
-            rank: of the worker.
-            first: the number of its first step.
+            rank: the worker's rank.
+            first: the number of the round's first step.
 
         Example:
             >>> [Compute(1.0, speeds=(1, 4)).steps_of_round(Timed(10), 0, r, 0) for r in (0, 1)]
@@ -161,39 +162,39 @@ class Compute(Value):
 
 @dataclass(frozen=True)
 class Busy:
-    """The worker computes for so many seconds.
+    """A request that a worker's program yields in order to spend time computing.
 
     Args:
-        seconds: on a core.
+        seconds: the compute time on one core.
     """
 
     seconds: float
 
 
 Program = Generator[WorkOp | Busy, CommResult | None, R]
-"""What one worker does, from the start to the end of a simulation."""
+"""A generator that yields one worker's computation and communication for a whole simulation."""
 
 
 class VirtualTime(Network[R]):
     """Runs the programs of all workers in one process, in virtual time.
 
-    The same programs over the same links give the same times, since all draws are made by key.
+    The same programs over the same links give the same times, since all random numbers are keyed.
 
     Args:
-        programs: one of each rank.
-        links: of each rank, or one for all.
-        observers: one of each rank, such as a `Stats`, which sees its steps; none by default.
-        seed: of jitter and loss.
-        timeline: records what each rank does when.
-        cores: that all ranks compute on; by default each has its own.
+        programs: one program per rank.
+        links: one link per rank, or a single link that describes all ranks.
+        observers: one per rank, such as a `Stats`, which sees the rank's steps; none by default.
+        seed: the seed for jitter and loss.
+        timeline: records each rank's activity.
+        cores: the cores that all ranks share; by default each rank has its own.
 
     Attributes:
         now: virtual seconds since the start.
-        sent: bytes that left each rank for another.
-        received: bytes that came to each rank from another.
-        busy: seconds that each rank computed, without background work.
-        frames: frames that left a rank for another.
-        lost: frames that never came.
+        sent: the bytes that each rank sent to other ranks.
+        received: the bytes that each rank received from other ranks.
+        busy: the seconds that each rank computed, excluding background work.
+        frames: the number of frames sent between ranks.
+        lost: the number of frames that never arrived.
 
     Raises:
         ConfigError: there is not one link for each worker.
@@ -240,8 +241,8 @@ class VirtualTime(Network[R]):
         # When the last bit of each frame in `mail` arrives, until a rank asks for that frame.
         self._arrivals: Mail[tuple[int, int], float] = Mail()
         self._ready = [0.0] * self.N
-        # Lane r is the program of rank r, and lane N + r its background work. This is the lane
-        # that has made the last request of each rank.
+        # Lane r is the program of rank r, and lane N + r is its background work. For each rank,
+        # this list holds the lane that made its last request.
         self._lane = list(range(self.N))
         self._works: list[deque[Work[Any]]] = [deque() for _ in range(self.N)]
         self._awaits: list[Await | GroupOp | None] = [None] * self.N
@@ -271,7 +272,7 @@ class VirtualTime(Network[R]):
                 self._go_on(rank if what == GOES_ON else rank + self.N)
 
     def resume(self, who: int, answer: CommResult | None) -> None:
-        """Resumes the lane of a rank that has made its last request."""
+        """Resumes the lane that made the last request of rank `who`."""
         self._resume(self._lane[who], answer)
 
     def _resume(self, lane: int, answer: CommResult | None) -> None:
@@ -319,7 +320,7 @@ class VirtualTime(Network[R]):
             self._ask(lane, ask)
 
     def _next(self, rank: int) -> None:
-        """Starts the rank's next background work, and its program if that waited for the last."""
+        """Starts a rank's next background work, and resumes its program if that was waiting."""
         self._works[rank].popleft()
         if self._works[rank]:
             self._resume(rank + self.N, None)
@@ -335,7 +336,7 @@ class VirtualTime(Network[R]):
             self._ask(rank, awaits)
 
     def _at(self, when: float, lane: int) -> None:
-        """Schedules a lane to go on at that time."""
+        """Schedules a lane to resume at time `when`."""
         rank, what = lane % self.N, GOES_ON if lane < self.N else BESIDE
         heapq.heappush(self._heap, (when, 3 * rank + what))
 
@@ -351,7 +352,7 @@ class VirtualTime(Network[R]):
             self._await(rank, ask)
 
     def _await(self, rank: int, ask: CommStep) -> None:
-        """Schedules the worker to go on when the last frame that it receives is there."""
+        """Schedules a worker to resume when the last frame that it expects has arrived."""
         missing, ready = self._missing[rank], self.now
         for recv in ask.recvs:
             if (recv.source, rank) in self._arrivals:
@@ -395,7 +396,7 @@ class VirtualTime(Network[R]):
             self._timeline.note(rank, SEND, began, self._up[rank].free)
 
     def _arrive(self, source: int, flight: Flight) -> None:
-        """Takes a frame whose first bit has come through the receiver's downlink."""
+        """Passes a frame through the receiver's downlink, once its first bit has arrived."""
         _, there, late, to, n, frame = flight
         if n:
             seconds = self._cost[to][1].get(n)
@@ -404,7 +405,7 @@ class VirtualTime(Network[R]):
             there = max(there, self._down[to].serve(self.now, seconds))
             self.received[to] += n
         if self._fickle[source]:
-            # What one worker sends to another stays in order, as TCP keeps it.
+            # Frames from one worker to another stay in order, as with TCP.
             there = max(there + late, self._in_order.get((source, to), 0.0))
             self._in_order[source, to] = there
         self.mail.put((source, to), frame)
@@ -419,7 +420,7 @@ class VirtualTime(Network[R]):
             self._at(self._ready[to], self._lane[to])
 
     def _go_on(self, lane: int) -> None:
-        """Resumes a lane that has computed, or whose frames are all there."""
+        """Resumes a lane that has finished computing, or whose frames have all arrived."""
         rank = lane % self.N
         if rank not in self.asks or self._lane[rank] != lane:
             self._resume(lane, None)
@@ -430,7 +431,7 @@ class VirtualTime(Network[R]):
         self.answer(rank, self.frames_for(rank) if summed is None else summed.clone())
 
     def _join_sum(self) -> None:
-        """Sums over all ranks once the last has asked, as fast as a ring over the slowest link."""
+        """Runs an all-reduce once all ranks have joined, timed as a ring over the slowest link."""
         self._summing += 1
         if self._summing < self.N:
             return
@@ -443,7 +444,7 @@ class VirtualTime(Network[R]):
 
 
 class Flight(NamedTuple):
-    """One frame of n bytes on its way: who receives it, and when its first and last bits come."""
+    """An n-byte frame in flight: its receiver, and the arrival times of its first and last bits."""
 
     first: float
     last: float
@@ -454,17 +455,17 @@ class Flight(NamedTuple):
 
 
 class Cores:
-    """The cores of a machine on which all workers run: first come, first served.
+    """The CPU cores that all workers share, which serve work in first-come, first-served order.
 
     Args:
-        n: how many; None if each worker has its own.
+        n: the number of cores; None if each worker has its own.
     """
 
     def __init__(self, n: int | None) -> None:
         self._free = None if n is None else [0.0] * n
 
     def serve(self, at: float, seconds: float) -> float:
-        """Returns when work is done that is ready at that time and takes so long on a core."""
+        """Returns the finish time of work that is ready at time `at` and needs `seconds`."""
         if self._free is None:
             return at + seconds
         done = max(at, self._free[0]) + seconds
@@ -474,12 +475,12 @@ class Cores:
 
 @dataclass
 class Timeline:
-    """What the first workers did in virtual time, for as long as it is worth drawing.
+    """A record of the first workers' activity in virtual time, limited to a size worth plotting.
 
     Args:
-        workers: how many it records, from rank 0 on.
-        until: the second up to which it records.
-        most: the most spans of one kind that it keeps for a worker.
+        workers: the number of workers to record, starting at rank 0.
+        until: the virtual time in seconds at which recording stops.
+        most: the maximum number of spans per worker and kind.
     """
 
     workers: int = 32
@@ -488,7 +489,7 @@ class Timeline:
     spans: dict[tuple[int, str], list[Span]] = field(default_factory=dict)
 
     def note(self, rank: int, kind: str, start: float, end: float) -> None:
-        """Notes that a worker did that from start to end; spans that touch become one."""
+        """Records a span of a worker's activity; adjacent spans of the same kind are merged."""
         if rank >= self.workers or start >= self.until or end <= start:
             return
         own = self.spans.setdefault((rank, kind), [])
@@ -498,7 +499,7 @@ class Timeline:
             own.append((start, end))
 
     def of(self, rank: int, kind: str) -> list[Span]:
-        """Returns the spans of that kind, ascending."""
+        """Returns a worker's spans of one kind, in time order."""
         return self.spans.get((rank, kind), [])
 
 
@@ -507,12 +508,12 @@ class Outcome:
     """The result of a run; see `VirtualTime`.
 
     Args:
-        now: virtual seconds.
-        sent: bytes that left each rank.
-        received: bytes that came to each rank.
-        busy: seconds each rank computed.
-        frames: in all.
-        lost: of them, those that never came.
+        now: the duration of the run in virtual seconds.
+        sent: the bytes that each rank sent.
+        received: the bytes that each rank received.
+        busy: the seconds that each rank computed.
+        frames: the total number of frames sent.
+        lost: the number of frames that never arrived.
     """
 
     now: float
