@@ -1,4 +1,4 @@
-"""A model's buffers, if each round shares all of them; statistics.py has the default."""
+"""Shares all of a model's buffers in every round. See statistics.py for the default behavior."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class SharedBuffers:
     """The buffers that rounds share, and their last global values; local steps change them.
 
     Args:
-        named: these buffers of the model, by name.
+        named: the model's shared buffers, by name.
         site: the ranks that hold this replica; each exchanges a part of every tensor.
         how: "average", or "broadcast" for rank 0's values.
         device: the device on which rounds compute.
@@ -74,41 +74,41 @@ class SharedBuffers:
 
     @property
     def whole(self) -> list[Tensor]:
-        """Those tensors."""
+        """The shared buffers as whole tensors."""
         return self._whole
 
     @property
     def tensors(self) -> list[Tensor]:
-        """This rank's part of each, b entries in all, in the model's own memory."""
+        """Views of this rank's part of each shared buffer, b elements in total."""
         return self._tensors
 
     @property
     def agreed(self) -> Tensor:
-        """Their values after the last round, (b,) float32."""
+        """The buffers' global values after the last round, (b,) float32."""
         return self._agreed
 
     @property
     def common(self) -> Tensor:
-        """What a worker that catches up receives of them."""
+        """The buffer values that are sent to a worker that catches up."""
         return self._agreed
 
     def __len__(self) -> int:
         return len(self.tensors)
 
     def begin(self) -> None:
-        """Takes the model's present values as the agreed ones."""
+        """Adopts the model's current buffer values as the global ones."""
         self._agreed = self.read()
 
     def move(self, device: torch.device) -> None:
-        """Follows the rounds to another device."""
+        """Moves the global values to the device on which rounds now compute."""
         self._device, self._agreed = device, self._agreed.to(device)
 
     def follow_assigned(self) -> None:
-        """Puts the shared tensors back where the model has assigned new ones, with their values."""
+        """Reinstates shared tensors that the model has replaced, and copies in the new values."""
         now = (
             (m, name, old, dict(own_buffers(m).items()).get(name)) for m, name, old in self._places
         )
-        # Copies first, since one buffer may have been assigned to another.
+        # Clone first, since one buffer may have been assigned to another.
         assigned = [
             (m, n, old, new.detach().clone())
             for m, n, old, new in now
@@ -126,45 +126,45 @@ class SharedBuffers:
                 )
 
     def loaded(self) -> None:
-        """Notes that the program has loaded weights; the next round sends all buffers anyway."""
+        """Does nothing when the script loads weights, since every round sends all buffers."""
 
     def were_reset(self) -> set[int]:
-        """Returns the identities of statistics that the program has reset, to measure them anew."""
+        """Returns the ids of statistics that the script has reset for recalibration; none here."""
         return set()
 
     def follow(self, modules: Iterable[nn.Module], named: Named) -> None:
-        """Notes the modules of parameters that were given alone; their buffers stay local."""
+        """Does nothing: if only parameters were given, their modules' buffers stay local."""
 
     def state_dict(self, copies: bool) -> dict[str, Any]:
-        """Returns their entries of a worker's state; without `copies` its own tensors."""
+        """Returns the buffers' entry for a worker's state; it is cloned only if `copies` is set."""
         return {"buffers": self.agreed.clone() if copies else self.agreed} if self else {}
 
     def load_state_dict(self, saved: Mapping[str, Any] | None) -> None:
-        """Restores them from a worker's state; None keeps those that the group has sent."""
+        """Restores the global values from a worker's state; None keeps the group's values."""
         if self and saved is not None and "buffers" in saved:
             self.keep(saved["buffers"].to(self._device, copy=True))
 
     def read(self) -> Tensor:
-        """Returns the model's present values, (b,) float32."""
+        """Returns the model's current buffer values, (b,) float32."""
         return flat.read(self.tensors, device=self._device)
 
     def keep(self, agreed: Tensor) -> None:
-        """Takes agreed values, (b,) float32, and leaves the model alone."""
+        """Stores new global values, (b,) float32, without writing them into the model."""
         self._agreed = agreed
 
     def write(self, agreed: Tensor) -> None:
-        """Writes agreed values, (b,) float32, into the model."""
+        """Stores new global values, (b,) float32, and writes them into the model."""
         flat.write(agreed, self.tensors)
         self._agreed = agreed
 
     def agreed_copies(self) -> dict[int, Tensor]:
-        """Returns a copy of each shared buffer with its last global values, by its identity."""
+        """Maps the id of each shared buffer to a copy that holds its last global values."""
         parts = flat.pieces(self.agreed, self.tensors) if self.tensors else ()
         pairs = zip(self.tensors, parts, strict=True)
         return {id(t): part.to(t.device, t.dtype, copy=True) for t, part in pairs}
 
     def at_finish(self, ctx: RoundContext, at: Address, first: bool) -> CommCoroutine[Tensor]:
-        """Returns the values that training ends with, after programs have loaded weights.
+        """Returns the final buffer values of a run in which the script has loaded weights.
 
         Args:
             ctx: the context of the next round.
@@ -176,13 +176,13 @@ class SharedBuffers:
     def round(
         self, ctx: RoundContext, mend: bool, own: Tensor | None = None
     ) -> CommCoroutine[Tensor]:
-        """Returns the values on which the ranks agree, (b,) float32; `write` writes them.
+        """Exchanges the buffers, and returns the new global values, (b,) float32, for `write`.
 
         Args:
             ctx: the round's context.
-            own: (b,) float32, the model's values when the round began; None for the present ones.
-            mend: sends the last agreed value in place of one that is not finite, as after a batch
-                that overflowed, so that it neither spreads nor stays.
+            own: (b,) float32, the model's values when the round began; None for the current ones.
+            mend: whether to send the last global value in place of a non-finite one, as after a
+                batch that overflowed, so that it neither spreads nor persists.
 
         Raises:
             NonFiniteError: a rank's buffers hold a NaN or an infinity; raised on every rank.

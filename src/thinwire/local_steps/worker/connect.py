@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 from thinwire.local_steps.worker.membership import Membership, Seat
 
 Ranks: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Paced | Private | Transport | None"
-"""What `group=` takes for ranks that all take part in every round."""
+"""The types that `group=` accepts for ranks that all take part in every round."""
 SiteGroup: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Site | None"
 
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[str, dist.ProcessGroup]] = WeakKeyDictionary()
-"""The groups that `group_of_ranks` has made, by their name, for each default process group."""
+"""Caches the groups that `group_of_ranks` has created, by default process group and name."""
 
 
 def find_site(
@@ -54,9 +54,9 @@ def find_site(
     """Sets a rank's site, and the transport to its other ranks; all of them must call this.
 
     Args:
-        members: the rank's place among the workers.
-        given: what `LocalSGD` was given; if sharded, its mesh has the ranks that share the replica.
-        site: as `LocalSGD` takes it.
+        members: the rank's membership, which is updated in place.
+        given: the model or its parameters. If they are sharded, their mesh defines the site.
+        site: the `site` argument of `LocalSGD`.
         across: the global ranks that run rounds with this one, if torch knows them.
         hard: seconds after which a wait inside the site ends with a `RoundTimeout`.
         look: called while this rank waits for others to connect; raises an error if they cannot.
@@ -70,10 +70,10 @@ def find_site(
 
 
 def with_key(group: Ranks) -> Ranks:
-    """Returns a group of workers as `Private`, if `thinwire run --key` asks for that.
+    """Wraps a group of workers in `Private` if `thinwire run --key` was given.
 
     Raises:
-        ConfigError: it is `Private` already, with another key.
+        ConfigError: the group is already `Private`, with another key.
     """
     key = key_of_run(group.key if isinstance(group, Private) else None)
     if key is None or isinstance(group, (Private, Seat)) or _is_alone(group):
@@ -91,7 +91,7 @@ def transport_of(
     """Returns the transport between a group's workers, with the run's key; None on a `Seat`.
 
     Args:
-        group: as `LocalSGD` takes it.
+        group: the `group` argument of `LocalSGD`.
         hard: seconds after which a wait of a process group ends with a `RoundTimeout`.
         look: called while this rank waits for others to connect; raises an error if they cannot.
     """
@@ -100,7 +100,7 @@ def transport_of(
 
 @cache
 def _throttle_of_rank(limit: float | None) -> Throttle:
-    """Returns one throttle for all optimizers of this rank together."""
+    """Returns the throttle that all optimizers of this rank share."""
     return Throttle(limit)
 
 
@@ -128,7 +128,7 @@ def ranks_across(group: Ranks) -> list[int] | None:
     """Returns the global ranks of the workers in a group; None if torch has no such group.
 
     Args:
-        group: as `LocalSGD` takes it.
+        group: the `group` argument of `LocalSGD`.
     """
     if isinstance(group, (str, int, list, tuple)):
         raise ConfigError(
@@ -149,8 +149,8 @@ def ranks_within(given: Given, site: SiteGroup) -> list[int]:
     """Returns the global ranks that hold one replica together, this one included.
 
     Args:
-        given: what `LocalSGD` was given; if it is sharded, its own mesh has these ranks.
-        site: as `LocalSGD` takes it.
+        given: the model or its parameters. If they are sharded, their mesh defines the ranks.
+        site: the `site` argument of `LocalSGD`.
     """
     if isinstance(site, Seat):
         return list(range(site.shards))
@@ -176,10 +176,10 @@ def site_of(
     """Returns this rank's site, the ranks that hold one replica; all of them must call this.
 
     Args:
-        given: what `LocalSGD` was given.
+        given: the model or its parameters.
         across: the global ranks that run rounds with this one.
         within: the global ranks that hold a replica with this one.
-        site: as `LocalSGD` takes it.
+        site: the `site` argument of `LocalSGD`.
         elastic: whether sites come and go, so that none of them knows the ranks of another.
 
     Raises:
@@ -218,11 +218,11 @@ def site_of(
 def group_of_ranks(
     ranks: Sequence[int], like: dist.ProcessGroup | None = None
 ) -> dist.ProcessGroup:
-    """Returns a process group of these global ranks, made only once; they alone must call this.
+    """Returns a cached process group of these global ranks; only these ranks must call this.
 
     Args:
-        ranks: in the order that they get in it.
-        like: the group whose engine and timeout it gets; None for the default one.
+        ranks: the global ranks, in the order of their ranks in the new group.
+        like: the group whose backend and timeout are copied; None for the default group.
     """
     world = dist.group.WORLD
     assert world is not None
@@ -234,7 +234,7 @@ def group_of_ranks(
 
 
 def ranks_of_mesh(mesh: DeviceMesh) -> list[int]:
-    """Returns the ranks of a mesh, in their order."""
+    """Returns the global ranks of a mesh, sorted."""
     return sorted(mesh.mesh.flatten().tolist())
 
 

@@ -1,7 +1,8 @@
-"""The agreed values of tensors that several ranks of a site hold whole.
+"""Keeps the global values of tensors that are replicated on several ranks of a site.
 
-Such a rank's anchor has only its own rows. But a script evaluates and saves on rank 0 alone, which
-then cannot ask the others for theirs. So each rank keeps what the last round has left in the model.
+Each such rank's anchor holds only its own rows. But a script evaluates and saves on rank 0 alone,
+which then cannot ask the other ranks for their rows. So each rank keeps a full copy of these
+tensors as the last round left them.
 """
 
 from __future__ import annotations
@@ -16,26 +17,26 @@ from thinwire.local_steps.worker.site import Site, local
 
 
 class AgreedCopies:
-    """A copy of each tensor that this rank exchanges only in part; none without a site.
+    """The global values of each tensor that this rank exchanges only in part; empty without a site.
 
-    Memory: as much as these tensors have in the model.
+    Memory: as much as these tensors take in the model.
 
     Args:
         site: the ranks that hold this replica.
-        device: where the anchor is kept.
+        device: the device that holds the anchor.
 
     Attributes:
-        unwritten: each writes what a late round has changed; they run before a copy is read.
+        unwritten: callbacks that write a late round's changes. They run before a copy is read.
     """
 
     def __init__(self, site: Site, device: torch.device) -> None:
         self._site, self._device = site, device
-        # With the tensor itself, so that no other gets its identity.
+        # Holds a reference to the tensor itself, so that its id cannot be reused.
         self._held: dict[int, tuple[Tensor, Tensor]] = {}
         self.unwritten: list[Callable[[], None]] = []
 
     def keep(self, tensors: Sequence[Tensor], values: Sequence[Tensor] | None = None) -> None:
-        """Takes these values as the agreed ones; None for those that the tensors hold now."""
+        """Stores `values` as the tensors' global values; None stores their current values."""
         if self._site.size == 1:
             return
         for tensor, value in zip(tensors, values or map(local, tensors), strict=True):
@@ -48,7 +49,7 @@ class AgreedCopies:
             held.copy_(value.detach())
 
     def of(self, tensor: Tensor) -> Tensor | None:
-        """Returns the agreed values of what this rank holds of a tensor, if they are kept here."""
+        """Returns the global values of this rank's local tensor, or None if no copy is kept."""
         self._write_changes()
         return self.memory_of(tensor)
 
@@ -62,7 +63,7 @@ class AgreedCopies:
         return self._held[id(tensor)][1] if id(tensor) in self._held else None
 
     def write(self, tensors: Sequence[Tensor]) -> None:
-        """Writes the agreed values into those of these tensors that have some here."""
+        """Writes the global values into each of these tensors for which a copy is kept."""
         for tensor in tensors:
             if (held := self.of(tensor)) is not None:
                 own = local(tensor).detach()
@@ -75,5 +76,5 @@ class AgreedCopies:
         self._held = {t: (tensor, held.to(device)) for t, (tensor, held) in self._held.items()}
 
     def retain(self, tensors: Sequence[Tensor]) -> None:
-        """Forgets all tensors but these."""
+        """Drops the copies of all tensors except the given ones."""
         self._held = {id(t): self._held[id(t)] for t in tensors if id(t) in self._held}

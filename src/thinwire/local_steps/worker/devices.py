@@ -27,7 +27,7 @@ _OF_PROCESS: WeakSet[GpuBudget] = WeakSet()
 
 
 class Bytes(NamedTuple):
-    """Memory on a card at the peak of a step, and between two steps."""
+    """An amount of GPU memory in bytes, at the peak of a step and between two steps."""
 
     at_peak: int
     between: int
@@ -41,14 +41,14 @@ class GpuBudget:
     """Measures the GPU memory that a script's first steps leave free; until then nothing fits.
 
     Args:
-        params: the model's tensors; without one on a card, nothing is measured and all fits.
+        params: the model's tensors. If none is on a GPU, nothing is measured and everything fits.
 
     Attributes:
-        cards: the cards that hold them.
-        steps: how many steps were measured.
-        has_skipped: whether a gradient scaler has skipped one.
+        cards: the GPUs that hold these tensors.
+        steps: the number of steps measured.
+        has_skipped: whether a gradient scaler has skipped a step.
         is_measuring: True until local_steps/runtime/placement.py has reserved memory for rounds.
-        overlaps: whether a late round fits.
+        overlaps: whether there is enough memory for a late round.
     """
 
     def __init__(self, params: Sequence[Tensor] = ()) -> None:
@@ -59,25 +59,25 @@ class GpuBudget:
         self.has_skipped = False
 
     def step_is_skipped(self) -> None:
-        """Keeps this step from counting: the optimizer may have made none of its state yet."""
+        """Excludes a skipped step from the count, since the optimizer may have no state yet."""
         if self.is_measuring:
             self.steps, self.has_skipped = self.steps - 1, True
 
     def step_ends(self) -> None:
-        """Notes what a step has used; each time, since a script may reset torch's counters."""
+        """Records the memory use after every step, since a script may reset torch's counters."""
         if self.is_measuring:
             self.steps += 1
             for card, most in self._used.items():
                 self._used[card] = Bytes(*map(max, most, memory_of(card)[1:]))
 
     def free(self) -> Bytes:
-        """Returns what the steps leave free on the fullest card, less a reserve."""
+        """Returns the memory that steps leave free on the fullest GPU, minus a reserve."""
         each = []
         for card, used in self._used.items():
             usable = memory_of(card).usable
             usable -= sum(other._taken for other in _OF_PROCESS if card in other.cards)
-            # For gaps between torch's blocks, and longer batches. Never all that is free: the
-            # adapters of a large model need little.
+            # The reserve covers fragmentation and longer batches. It never takes all free memory,
+            # since the adapters of a large model need only a little.
             reserve = max(0, min(used.at_peak // 10, (usable - used.at_peak) // 2))
             each.append([max(0, usable - reserve - n) for n in used])
         return Bytes(*map(min, zip(*each, strict=True)))
@@ -88,7 +88,7 @@ class GpuBudget:
         _OF_PROCESS.add(self)
 
     def fits(self, *values: Any) -> bool:
-        """Returns whether copies of all tensors in these values fit beside a step."""
+        """Returns whether copies of all tensors in these values fit on the GPU during a step."""
         return not self.cards or bytes_on_cards(values) <= self._left
 
     def copier(self, *values: Any) -> Callable[[Tensor], Tensor]:
@@ -97,10 +97,10 @@ class GpuBudget:
 
 
 class StatePlacement:
-    """Knows on which device a worker keeps the state of its rounds, and in which precision.
+    """Tracks the device and the precision in which a worker keeps its round state.
 
     Args:
-        params: this rank's parts of the tensors that rounds move.
+        params: this rank's parts of the tensors that rounds update.
         settings: the worker's settings.
         budget: the free GPU memory.
 
@@ -112,7 +112,7 @@ class StatePlacement:
 
     def __init__(self, params: Sequence[Tensor], settings: Settings, budget: GpuBudget) -> None:
         on_device = settings.exchange.on_device and settings.outer_on == "model"
-        # If the device cannot run its kernels, this shows now and not in the first round.
+        # If the device cannot run the kernels, this fails now rather than in the first round.
         self.card = usable(flat.common_device(params) if on_device else host.CPU)
         kernels.active(self.card)
         undecided = budget.is_measuring and settings.is_open("outer_on")
@@ -120,7 +120,7 @@ class StatePlacement:
         self.budget, self.is_narrowed = budget, False
 
     def move(self, state: RoundState, device: torch.device, narrow: bool) -> RoundState:
-        """Returns the state on its new device; with `narrow`, its residual is bfloat16 from now."""
+        """Moves the state to a device; with `narrow`, the residual is bfloat16 from now on."""
         self.device, self.is_narrowed = device, narrow
         return self.narrowed(state).to(device)
 
@@ -131,24 +131,24 @@ class StatePlacement:
         return replace(state, exchange_state={**held, "residual": held["residual"].bfloat16()})
 
     def copy_on_card(self, vector: Tensor) -> Tensor:
-        """Returns a copy for the program, on a device that does not depend on the free memory."""
+        """Returns a copy for the script, on a device that does not depend on the free memory."""
         return vector.clone() if vector.device == self.card else vector.to(self.card)
 
 
 def copy_to_host(tensor: Tensor) -> Tensor:
-    """Returns a copy on the host; a DTensor's stays on the devices of its mesh."""
+    """Returns a copy on the host; the copy of a DTensor stays on the devices of its mesh."""
     return tensor.clone() if is_sharded(tensor) else tensor.to(host.CPU, copy=True)
 
 
 def copied(state: dict[str, Any], copier: Callable[[Tensor], Tensor]) -> dict[str, Any]:
-    """Returns a deep copy of an optimizer's state, with its moments where `copier` puts them."""
-    # Not the tensors of its groups, such as a rate: torch would not move those back in a load.
+    """Deep-copies an optimizer's state dict; `copier` chooses the device of the state tensors."""
+    # Tensors in param groups, such as a learning rate, stay: a load would not move them back.
     moved = _on_cards(state.get("state")) if copier is copy_to_host else ()
     return copy.deepcopy(state, {id(t): copier(t.detach()) for t in moved})
 
 
 def bytes_on_cards(value: Any) -> int:
-    """Returns the bytes that the tensors in nested lists and dicts take on this rank's cards."""
+    """Returns the bytes that the tensors in nested lists and dicts take on this rank's GPUs."""
     return sum(local(t).nbytes for t in _on_cards(value))
 
 

@@ -1,4 +1,4 @@
-"""Keeps and exchanges the shifts of one rank's gradients.
+"""Keeps and exchanges the shifts that correct one rank's gradients for non-IID data.
 
 See algorithm/default_method/drift_correction.py.
 """
@@ -29,18 +29,18 @@ from thinwire.transport.ranks.base import CommCoroutine, Recv, Send
 
 R = TypeVar("R")
 DRIFT = "drift"
-"""The key in a worker's state."""
+"""The key of the drift correction's entry in a worker's state."""
 
 
 @dataclass(frozen=True, eq=False)
 class Known:
-    """What the rounds so far have shown.
+    """The state of the drift correction after a round.
 
     Args:
-        count: rounds since the shifts began; 0 before.
-        shifts: float32, for each tensor as this rank holds it.
+        count: the number of rounds since the correction began; 0 before that.
+        shifts: the float32 gradient shift of each tensor, shaped like this rank's local tensor.
         norms: (2, tensors), the average norms of this rank's mean gradient and of the mean update;
-            empty before the rule by updates has measured any.
+            empty until `ByUpdates` has measured any.
     """
 
     count: int = 0
@@ -49,17 +49,17 @@ class Known:
 
 
 class Drift:
-    """One rank's part in the correction.
+    """The drift correction of one rank.
 
-    Memory: once it has begun 8 bytes a parameter, and 8 more in a round.
+    Memory: 8 bytes per parameter once the correction has begun, and 8 more during a round.
 
     Args:
-        named: the tensors that the rounds move.
-        site: this rank's.
-        on_host: whether the card lacks that memory.
+        named: the tensors that rounds update.
+        site: this rank's site.
+        on_host: whether to keep the state on the host, because the GPU lacks the memory.
 
     Attributes:
-        stretch: the steps behind the mean update, divided by those behind this worker's.
+        stretch: the number of steps in the mean update, divided by that in this worker's update.
     """
 
     def __init__(self, named: Named, site: Site, on_host: bool = False) -> None:
@@ -70,7 +70,7 @@ class Drift:
         self._steps = 0
 
     def is_of(self, named: Named) -> bool:
-        """Returns whether it was made for these tensors."""
+        """Returns whether this object was created for exactly these tensors."""
         return [id(p) for _, p in named] == list(map(id, self._params))
 
     @property
@@ -79,7 +79,7 @@ class Drift:
         return bool(self._known.shifts)
 
     def begin(self) -> None:
-        """Begins with shifts of zero, once the present round is applied."""
+        """Starts the correction with zero shifts, once the current round is applied."""
         zeros = [
             torch.zeros(local(p).shape, dtype=torch.float32, device=self._home(p))
             for p in self._params
@@ -87,7 +87,7 @@ class Drift:
         self._coming = Known(1, zeros)
 
     def move(self, on_host: bool) -> None:
-        """Keeps the shifts and their sum on the host from now on, or beside the parameters."""
+        """Moves the shifts and the gradient sum to the host, or to the parameters' devices."""
         self.on_host = on_host
         both = [self._at_home(each) for each in dict.fromkeys((self._known, self._coming))]
         self._known, self._coming = both[0], both[-1]
@@ -130,13 +130,13 @@ class Drift:
         steps: int,
         at: Address,
     ) -> CommCoroutine[None]:
-        """Computes the next shifts by the updates of a round that has gathered them.
+        """Computes the next shifts from the updates of a round that has all-gathered them.
 
         Args:
-            outcome: what the round has received.
-            lengths: what `gradient_lengths` returned when it began.
-            rates: what `rates_for` returns.
-            steps: its local steps.
+            outcome: the round's result, with the received updates.
+            lengths: the result of `gradient_lengths` when the round began.
+            rates: the result of `rates_for`.
+            steps: the round's number of local steps.
             at: this rank's address in its site.
         """
         if outcome.results[0].sent is None:
@@ -165,7 +165,7 @@ class Drift:
         self._coming = Known(known.count + 1, shifts, norms=norms)
 
     def frame(self, ctx: RoundContext) -> bytes:
-        """Returns what this rank sends with a round, and begins the next round's sum."""
+        """Returns this rank's frame with its mean gradient, and begins the next round's sum."""
         total, steps, self._sum, self._steps = self._sum, self._steps, None, 0
         kind, body = Kind.HELLO, list[Bytes]()
         if total is not None and self.has_begun:
@@ -182,7 +182,7 @@ class Drift:
         infos = yield from all_in_site({"counts": sorted(counts)}, self._site, at)
         counts, known = {count for info in infos for count in info["counts"]}, self._known
         if len(counts) > 1 or 0 in counts:
-            # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
+            # Also restart if a rank lost its shift in a resume: the others no longer sum to zero.
             self.begin()
             return
         sent = {rank: body[4:] for rank, body in enumerate(bodies) if len(body) > 4}
@@ -200,13 +200,13 @@ class Drift:
         self._coming = Known(known.count + 1, shifts)
 
     def apply(self) -> None:
-        """Lets local steps use what a round has computed, which may have run beside them."""
+        """Activates the shifts from the last round, which may have overlapped local steps."""
         if self._coming.shifts and not self._known.shifts:
             self._sum, self._steps = None, 0
         self._known = self._coming
 
     def state_dict(self, kept: Callable[[Tensor], Tensor], place: Sequence[int]) -> dict[str, Any]:
-        """Returns the entry of a worker's state, if there is anything to keep."""
+        """Returns the correction's entry for a worker's state; empty if there is none to save."""
         both = list(dict.fromkeys((self._known, self._coming)))
         if self._sum is None and not any(known.count for known in both):
             return {}
@@ -215,11 +215,11 @@ class Drift:
         return {DRIFT: {"place": list(place), "known": known, "sum": total, "steps": self._steps}}
 
     def load_state_dict(self, saved: Mapping[str, Any], place: Sequence[int]) -> None:
-        """Takes what this very rank has saved; else the shifts begin anew."""
+        """Restores the correction if this same rank saved it; otherwise the shifts start over."""
         own = saved.get(DRIFT, {})
         if own.get("place") != list(place):
             own = {"known": [{}], "sum": [], "steps": 0}
-        names = [each.name for each in fields(Known)]  # A stored state may have more.
+        names = [each.name for each in fields(Known)]  # A stored state may have more fields.
         stored = [{name: each[name] for name in names if name in each} for each in own["known"]]
         both = [self._at_home(Known(**each)) for each in stored]
         self._known, self._coming, self._steps = both[0], both[-1], own["steps"]
@@ -232,7 +232,7 @@ class Drift:
 
     @property
     def _device(self) -> torch.device:
-        """Where the sum is."""
+        """The device that holds the gradient sum."""
         return self._home(self._params[0])
 
     def _home(self, p: Tensor) -> torch.device:
@@ -252,7 +252,7 @@ def drift_beside(
     result, came = yield from frames_beside(exchange, sends, recvs)
     frames: dict[int, Bytes] = {ctx.rank: own, **dict(zip(others, came, strict=True))}
     for rank in others:
-        _body(frames[rank], rank, ctx)  # A broken one must show before the round is applied.
+        _body(frames[rank], rank, ctx)  # A corrupt frame must fail before the round is applied.
     return result, [frames[rank] for rank in range(ctx.N)]
 
 

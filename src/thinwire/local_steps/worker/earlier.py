@@ -22,9 +22,9 @@ class Earlier(NamedTuple):
     """A default that has changed.
 
     Args:
-        setting: its name.
-        was: the value in an earlier release.
-        now: today's.
+        setting: the setting's name.
+        was: the default in an earlier release.
+        now: the current default.
         stays: whether a stored run keeps `was`; else it continues with `now`.
         same_preset: whether one preset had both, so that `--preset` may mean either.
     """
@@ -38,7 +38,7 @@ class Earlier(NamedTuple):
 
 _CHUNKS = TopK(density=0.03, scope="chunk")
 EARLIER = (
-    # A compressor has no state, so all that was stored fits today's.
+    # A compressor has no state, so any stored state fits the current default.
     Earlier("compressor", TopK(density=0.01) >> Sign(), SPARSE),
     Earlier("compressor", TopK(density=0.01) >> Sign(), FOR_HUBS),
     Earlier("compressor", _CHUNKS >> TwoLevel(), replace(_CHUNKS, thinning=THINNING) >> TwoLevel()),
@@ -51,16 +51,17 @@ EARLIER = (
     Earlier("outer", Isotropic(), Evened(), stays=True),
 )
 EARLIER_H = 8
-"""What H="auto" has replaced. It stays in a run whose outer step stays."""
+"""The default H before H="auto". A stored run that keeps its outer step also keeps this H."""
 
 
 def as_stored(settings: Settings, saved: Mapping[str, Any]) -> Settings:
-    """Returns the settings with the earlier defaults that stay; the same object if there are none.
+    """Returns the settings with the earlier defaults that a stored run keeps.
 
-    A typed option is left as it is, so the comparison with the stored run names both values.
+    If there are none, it returns `settings` itself. An option from the command line is left
+    unchanged, so that the comparison with the stored run reports both values.
 
     Args:
-        settings: of the run that resumes.
+        settings: the settings of the run that resumes.
         saved: the JSON of the stored run's settings.
     """
     kept = {
@@ -78,12 +79,12 @@ def as_stored(settings: Settings, saved: Mapping[str, Any]) -> Settings:
 
 
 def newer_defaults(own: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns those of a run's settings, as JSON, that replace a default of the saved run."""
+    """Returns the settings in `own`, as JSON, that replace an earlier default of the saved run."""
     return {name: own[name] for name in own if _replaces(name, saved.get(name), own[name])}
 
 
 def mismatch_with_saved(mine: dict[str, Any], saved: dict[str, Any]) -> Mismatch | None:
-    """Like `mismatch`, but a default that today's replaces is no difference."""
+    """Like `mismatch`, but ignores an earlier default that the current default replaces."""
     own, other = mine.get("settings", {}), saved.get("settings", {})
     return mismatch(mine, {**saved, "settings": {**other, **newer_defaults(own, other)}})
 
@@ -91,11 +92,11 @@ def mismatch_with_saved(mine: dict[str, Any], saved: dict[str, Any]) -> Mismatch
 def as_hub_stored(own: Any, saved: Any) -> Any:
     """Returns a hub's settings with the earlier default compressors of its stored run.
 
-    On a hub these stay, too: its journal and its workers hold their frames.
+    A hub keeps its earlier compressors, since its journal and its workers hold their frames.
 
     Args:
         own: this hub's settings, as plain data.
-        saved: those in the state that it has opened.
+        saved: the settings in the stored state that the hub has opened.
     """
     if not (isinstance(own, dict) and isinstance(saved, dict)):
         return own

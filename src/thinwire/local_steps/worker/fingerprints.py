@@ -1,7 +1,8 @@
 """Fingerprints of frozen weights, which compare equal in any precision and on any device.
 
-A checksum tells a base in float16 from the same one in bfloat16, and reads all of it. A fingerprint
-is a few of a tensor's entries. Another checkpoint differs in nearly all entries, so these suffice.
+A checksum differs between float16 and bfloat16 copies of the same base model, and must read all of
+it. A fingerprint is a few elements of a tensor. That suffices, since another checkpoint differs in
+nearly all elements.
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ from thinwire.local_steps.worker.writes import is_quantized, tensors_inside
 
 ENTRIES = 6
 Fingerprints = dict[str, str]
-"""By the tensor's name without wrappers: its shape, its dtype, and its entries in base 64."""
+"""Maps each tensor's name, without wrappers, to its shape, dtype and base64-encoded elements."""
 
 
 def fingerprints_of(model: nn.Module, trained: Container[int]) -> Fingerprints:
-    """Returns those of a model's parameters, also offloaded ones, but for those that train.
+    """Returns the fingerprints of a model's frozen parameters, including offloaded ones.
 
-    A tensor whose entries this rank cannot read, such as a sharded one, has only its shape.
+    `trained` holds the ids of the parameters to skip. If this rank cannot read a tensor's elements,
+    as with a sharded tensor, the fingerprint has only the shape.
     """
     loaders: dict[int, Callable[[], Tensor]] = {id(p): load for p, load in offloaded(model)}
     found = {}
@@ -57,7 +59,7 @@ def _fingerprint(tensor: Tensor) -> str:
 
 
 def shape_of(tensor: Tensor) -> str:
-    """Returns a tensor's shape as a fingerprint has it, such as "4x16"."""
+    """Returns a tensor's shape in the format of a fingerprint, such as "4x16"."""
     return "x".join(map(str, tensor.shape))
 
 
@@ -81,8 +83,8 @@ def may_be_same(first: str, second: str) -> bool:
     dtypes = [getattr(torch, name, None) for name in (own_name, other_name)]
     floats = [each for each in dtypes if isinstance(each, torch.dtype) and each.is_floating_point]
     if len(floats) < 2:
-        return own_name != other_name  # Codes can be compared only with codes of their kind.
-    # A script may have rounded its base to 16 bits before it cast some layers back.
+        return own_name != other_name  # Quantized codes are comparable only within one dtype.
+    # A script may have rounded its base model to 16 bits before it cast some layers back.
     formats = [torch.finfo(each) for each in (*floats, torch.bfloat16, torch.float16)]
     relative = max(each.eps for each in formats)
     absolute = max(each.eps * each.tiny for each in formats)

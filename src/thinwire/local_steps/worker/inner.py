@@ -1,8 +1,8 @@
-"""What a worker knows of its inner optimizer, and how rounds move the weights that it keeps.
+"""Monitors a worker's inner optimizer, and applies rounds to the optimizer's own weights.
 
 Some optimizers keep weights of their own, and pull the model towards them: float32 master weights,
 the z of schedule-free methods, the slow weights of Lookahead. Their next steps would undo a round.
-So whatever a round adds to the model is added to these weights, too.
+So every change that a round makes to the model is added to these weights, too.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from thinwire.local_steps.worker.writes import spread
 WATCHED, IN_A_ROW = 10, 3
 """The first `WATCHED` rounds are watched. A run stops if steps undo `IN_A_ROW` of them in a row."""
 _SIMULATED: WeakKeyDictionary[type, dict[str, Behaviour]] = WeakKeyDictionary()
-"""The workers of a simulation reuse one probe, by the optimizer's class and settings."""
+"""Caches probe results by optimizer class and settings, so that simulated workers share them."""
 
 
 class InnerWatch:
-    """Follows the steps of an inner optimizer.
+    """Monitors the steps of an inner optimizer.
 
-    Memory: none; but while a round moves weights that the optimizer keeps, a copy of the model.
+    Memory: a copy of the model while a round updates the optimizer's own weights; otherwise none.
 
     Args:
         inner: the optimizer.
         simulated: whether its worker is one of many in this process.
 
     Attributes:
-        wrappers: the program's objects that step the optimizer and may keep weights, by their id.
-        budget: tells whether that copy fits on the card.
+        wrappers: the script's objects that step the optimizer and may keep weights, by their id.
+        budget: tells whether the copy of the model fits on the GPU.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
@@ -60,8 +60,8 @@ class InnerWatch:
 
     @property
     def behaviour(self) -> Behaviour:
-        """What the optimizer does."""
-        # A group that the program adds may have a rule of its own.
+        """The optimizer's behavior, as measured by `probe`."""
+        # A param group that the script adds may have its own update rule.
         if (groups := len(self._inner.param_groups)) != self._probed[0]:
             self._probed = groups, self._probe()
         return self._probed[1]
@@ -81,12 +81,12 @@ class InnerWatch:
         return known[key]
 
     def count_decay(self, of_all: bool = False) -> None:
-        """Adds the decay of the last step: of parameters with a gradient, or of all."""
+        """Accumulates the last step's weight decay for parameters with a gradient, or for all."""
         self._decay.add_step(self._inner, self.behaviour, of_all)
 
     @property
     def decayed(self) -> dict[int, Any]:
-        """Maps `id(tensor)` to the fraction that weight decay has taken since its last round."""
+        """Maps `id(tensor)` to the fraction that weight decay has removed since its last round."""
         return self._decay.sums()
 
     @decayed.setter
@@ -95,14 +95,14 @@ class InnerWatch:
         self._decay.sums().update(sums)
 
     def take_decays(self, named: Named) -> dict[int, float]:
-        """Returns `decayed`, and counts from zero for these tensors, whose round begins."""
+        """Returns `decayed`, and resets it for the given tensors, whose round begins."""
         decayed = self.decayed
         decays = {t: float(share) for t, share in decayed.items()}
         for _, p in named:
             decayed.pop(id(p), None)
         return decays
 
-    # The weights that it keeps.
+    # The optimizer's own weights.
 
     def kept(self) -> Pairs:
         """Returns the weights that the optimizer or its wrappers keep."""
@@ -118,7 +118,7 @@ class InnerWatch:
         return [pair for key, pairs in held.items() if self._moves[key] for pair in pairs]
 
     def _size(self) -> int:
-        """Returns a number that grows when the optimizer or a wrapper makes more state."""
+        """Returns a number that grows when the optimizer or a wrapper allocates more state."""
         holders = (self._inner, *self.wrappers.values())
         parts = [vars(holder) for holder in holders] + self._inner.param_groups
         parts += [each for holder in holders for each in vars(holder).values()]
@@ -128,7 +128,7 @@ class InnerWatch:
 
     @contextmanager
     def moving(self, named: Named) -> Iterator[None]:
-        """Adds to the optimizer's own weights what a `with` block adds to these parameters."""
+        """Adds a `with` block's change of these parameters to the optimizer's own weights."""
         if self._moving:
             yield
             return
@@ -144,10 +144,10 @@ class InnerWatch:
             for p, held in kept:
                 _carry(like(p, held), local(p), before[id(p)])
 
-    # Checks that its steps do not undo the rounds.
+    # Checks that the optimizer's steps do not undo the rounds.
 
     def step_begins(self, named: Named) -> None:
-        """Notes the weights before a local step."""
+        """Samples the weights before a local step."""
         if self._undoing is not None:
             self._undoing.step_begins(named)
 
@@ -155,8 +155,8 @@ class InnerWatch:
         """Counts a local step's weight decay, and checks that the optimizer works with rounds.
 
         Args:
-            named: the tensors that the rounds move.
-            round: the number of rounds whose result is in the model.
+            named: the tensors that rounds update.
+            round: the number of rounds that have been applied to the model.
             members: the worker's group.
             settings: the worker's settings.
 
@@ -204,7 +204,7 @@ class InnerWatch:
     def _has_undone(self, named: Named, round: int) -> bool:
         """Returns, right after a local step, whether the steps keep undoing the rounds."""
         if self._undoing is None:
-            # An optimizer may keep more for a model in half precision than its miniature does.
+            # An optimizer may keep more state for a half-precision model than its miniature does.
             seen = self.behaviour
             may = seen.undoes is not False or (
                 not seen.doubt and names_in(self._inner) > seen.names
@@ -215,17 +215,17 @@ class InnerWatch:
 
 def _carry(held: Tensor, now: Tensor, before: Tensor) -> None:
     for own, new, old in zip(*map(piecewise.pieces, (held, now, before)), strict=True):
-        # In this order, weights that equal the model's stay equal to the last bit.
+        # With this order of operations, weights that equal the model's stay bit-identical to them.
         apart = own.to(torch.promote_types(own.dtype, torch.float32)) - old.to(own.device)
         own.copy_(apart.nan_to_num_(0.0, 0.0, 0.0).add_(new.to(own.device)))
 
 
 class Undoing:
-    """Counts, on a few entries, the rounds in a row that the next local step has taken back.
+    """Counts the consecutive rounds that the next local step has undone, on a sample of elements.
 
     Args:
-        rounds: how many to watch.
-        round: the rounds that are in the model now.
+        rounds: the number of rounds to watch.
+        round: the number of rounds that have been applied to the model so far.
     """
 
     def __init__(self, rounds: int, round: int) -> None:
@@ -233,12 +233,12 @@ class Undoing:
         self._path: list[Tensor] = []
 
     def step_begins(self, named: Named) -> None:
-        """Notes the weights before a local step."""
+        """Samples the weights before a local step."""
         if self._left:
             self._path = [*self._path[-2:], _sample([p for _, p in named])]
 
     def step_ended(self, named: Named, round: int) -> int:
-        """Notes the weights after a local step, and returns the count."""
+        """Samples the weights after a local step; returns the count of rounds undone in a row."""
         if not (self._left and self._path):
             return self._row
         self._path.append(_sample([p for _, p in named]))

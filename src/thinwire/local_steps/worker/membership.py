@@ -23,13 +23,13 @@ ON_SEAT = "a worker on a Seat is stepped by its LockStep, not by itself"
 
 @dataclass(frozen=True)
 class Seat:
-    """A rank in a group that lives in one process, with no wire; `LockStep` runs all ranks.
+    """A rank in a group that is simulated in one process; `LockStep` runs all its ranks.
 
     Args:
-        rank: this worker.
-        N: workers in all.
-        shard: this rank's number among those that hold one replica together.
-        shards: how many ranks hold one replica together.
+        rank: this worker's rank.
+        N: the total number of workers.
+        shard: this rank's index among the ranks that hold one replica together.
+        shards: the number of ranks that hold one replica together.
     """
 
     rank: int
@@ -42,8 +42,8 @@ class RankInGroup(NamedTuple):
     """A worker's rank among the workers of one round, or of one set of messages.
 
     Args:
-        rank: its number among them.
-        N: how many they are; 0 if it cannot know, as with a hub.
+        rank: the worker's index among these workers.
+        N: the number of these workers; 0 if it is unknown, as with a hub.
         run: the fingerprint that their frames carry.
     """
 
@@ -57,25 +57,25 @@ class Membership:
     """This worker's rank in a run, and the transports over which it reaches the other ranks.
 
     If this rank cannot take part, the others must still learn why, or they would wait for it. So
-    such an error is kept as `problem`, and raised on all ranks when they compare their settings.
+    such an error is stored as `problem`, and raised on all ranks when they compare their settings.
 
     Args:
         transport: carries this worker's messages; None if a `LockStep` does so.
-        rank: this worker's number, as its `state_dict` and its RNG know it.
-        N: the number of workers that goes with `rank`. Where each round has other workers, the
-            two are 0 and 1, and the round gets a `RankInGroup` of its own.
-        size: the most workers that the group can have; 0 if there is no limit.
+        rank: this worker's number, as used in its `state_dict` and its RNG.
+        N: the number of workers that goes with `rank`. If membership changes between rounds, `rank`
+            and `N` are 0 and 1, and each round gets its own `RankInGroup`.
+        size: the maximum number of workers in the group; 0 if there is no limit.
         fixed: whether all workers take part in every round, and make every call together.
         catches_up: whether a round may be repeated, or end with the state of a worker that is
-            ahead. It must then keep the old state, and be ready to write the whole model.
+            ahead. The worker must then keep the old state, and be ready to write the whole model.
         site: the ranks that hold this replica.
-        inside: reaches the other ranks of this site.
-        run: the fingerprint of the settings and first values on which all workers agreed.
-        site_run: the same for the ranks of this site.
-        problem: why this rank cannot take part.
-        machines: the number of each worker's machine, by its rank; () if the group does not know.
-            Workers with one number use the same link. For a site it is the machine of this rank's
-            counterpart there.
+        inside: the transport to the other ranks of this site.
+        run: the fingerprint of the settings and initial values on which all workers agreed.
+        site_run: the corresponding fingerprint for the ranks of this site.
+        problem: the error that keeps this rank from taking part.
+        machines: the index of each worker's machine, by rank; () if the group does not know it.
+            Workers with the same index share a link. For a site, it is the machine of this rank's
+            counterpart in that site.
     """
 
     transport: Transport | None
@@ -98,7 +98,7 @@ class Membership:
 
     @property
     def together(self) -> RankInGroup:
-        """Its rank among the workers that it can ask between rounds; 0 of 1 if there are none."""
+        """This worker's rank among the workers reachable between rounds; 0 of 1 if none are."""
         return self.place if self.fixed else RankInGroup(0, 1, self.run)
 
     @property
@@ -116,7 +116,7 @@ class Membership:
 
     @contextmanager
     def keeping_problem(self) -> Iterator[None]:
-        """Keeps an error of the `with` block as this rank's problem."""
+        """Catches an error in the `with` block, and stores it as this rank's `problem`."""
         try:
             yield
         except ConfigError as error:
@@ -134,12 +134,12 @@ class Membership:
 
     @property
     def is_first(self) -> bool:
-        """Whether this rank logs what holds for all ranks that make their calls together."""
+        """Whether this rank logs on behalf of all ranks that make their calls together."""
         return self.together.rank == self.site.rank == 0
 
     @property
     def speaks_for_machine(self) -> bool:
-        """Whether this rank logs how a run with others goes on its machine: the first one there."""
+        """Whether this is its machine's first rank, which logs a multi-worker run's progress."""
         first = not self.machines or self.machines.index(self.machines[self.rank]) == self.rank
         return first and self.site.rank == 0 and self.has_peers and not self.is_simulated
 
@@ -160,7 +160,7 @@ class Membership:
         return run_coroutine(coroutine, self.transport, stats, self.inside)
 
     def abort(self) -> None:
-        """Ends the waits of a round that runs in another thread."""
+        """Interrupts the blocking calls of a round that runs in another thread."""
         for transport in (self.transport, self.inside):
             if callable(abort := getattr(transport, "abort", None)):
                 abort()

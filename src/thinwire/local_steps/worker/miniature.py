@@ -1,7 +1,7 @@
-"""A miniature of an optimizer: its class and its settings, over a few entries for each parameter.
+"""Builds a miniature of an optimizer: the same class and settings, with tiny parameters.
 
-It shares no object with the real one, so its steps cannot reach the model. What cannot be copied
-is left out, and an optimizer that needs it fails in its first step.
+The miniature shares no object with the real optimizer, so its steps cannot affect the model.
+Objects that cannot be copied are left out, and a miniature that needs one fails in its first step.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.site import local
 
 SIDE, DEEPEST = 8, 8
-"""The longest side of a miniature's tensors, and how many objects deep it is copied."""
+"""The longest side of a miniature's tensors, and the maximum depth to which objects are copied."""
 SMALL = 4096
-"""Other tensors, such as counters and tables, are copied if they have at most so many entries."""
+"""The maximum number of elements in other tensors that get copied, such as counters and tables."""
 SHARED = (
     type(None), bool, int, float, complex, str, bytes, type, Enum, ModuleType, BuiltinFunctionType,
     np.generic, torch.dtype, torch.device,
@@ -56,10 +56,11 @@ def miniature(
 
     Args:
         inner: the optimizer.
-        small: takes the place of each of its parameters.
-        weights: by the address of each tensor that holds weights, its parameter and the later
-            ones, which a flat buffer holds, too. Others of a parameter's shape become zeros.
-        fresh: empties the state, for an optimizer that makes it in its first step.
+        small: a small replacement for each of the optimizer's parameters.
+        weights: maps the address of each tensor that holds weights to its parameter and the
+            following parameters, which a flat buffer holds, too. Any other tensor with a
+            parameter's shape is replaced by zeros.
+        fresh: whether to empty the state, for an optimizer that creates it in its first step.
     """
     params, device = params_of(inner), small[0].device
     made: dict[int, Any] = dict(zip(map(id, params), small, strict=True))
@@ -90,7 +91,7 @@ def miniature(
         kind = type(value)
         if isinstance(value, nn.Module):
             return of_module(value)
-        # A copy of an object that frees something would free the real one's.
+        # A copy of an object with a finalizer would free the real object's resources.
         if hasattr(kind, "__del__") or kind.__new__ is not _NEW:
             return object()
         new = made[id(value)] = object.__new__(kind)
@@ -100,7 +101,7 @@ def miniature(
                 dict, {made[id(p)]: each for p, each in flags.items() if id(p) in made and each}
             )
         for name, each in getattr(value, "__dict__", {}).items():
-            # A scheduler replaces `step` on the object, by a function that steps the real one.
+            # A scheduler replaces `step` on the instance with a function that steps the original.
             if not (is_hook_table(name) or callable(getattr(kind, name, None))):
                 vars(new)[name] = None if name in SCALING else copied(each, depth + 1)
         if isinstance(new, torch.optim.Optimizer):
@@ -139,11 +140,11 @@ def miniature(
 
 _NEW: Any = object.__new__
 SCALING = ("grad_scale", "found_inf")
-"""What a `GradScaler` leaves on an optimizer during its step."""
+"""The attributes that a `GradScaler` sets on an optimizer during its step."""
 
 
 def _flags(state: Any) -> dict[str, Any]:
-    """Returns the part of a parameter's state that is a setting, such as which rule it takes."""
+    """Returns the settings in a parameter's state, such as which update rule it uses."""
     items = state.items() if isinstance(state, dict) else ()
     return {name: value for name, value in items if isinstance(value, bool | str)}
 
@@ -160,7 +161,7 @@ def _seeded_mps() -> Iterator[None]:
 
 @contextmanager
 def isolated(device: torch.device) -> Iterator[None]:
-    """Lets a miniature step without a message, a warning or a trace in the global generators."""
+    """Lets a miniature step without collectives, warnings or changes to the global RNG state."""
     states = random.getstate(), np.random.get_state()
     devices = [device] if device.type == "cuda" else []
     with (
@@ -171,7 +172,7 @@ def isolated(device: torch.device) -> Iterator[None]:
         eagerly(),
     ):
         warnings.simplefilter("ignore")
-        # All ranks must come to the same verdict, also of an optimizer that draws.
+        # All ranks must get the same result, even for an optimizer that uses random numbers.
         for each in (
             torch.default_generator,
             *(torch.cuda.default_generators[d.index] for d in devices),

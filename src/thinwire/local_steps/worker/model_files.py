@@ -1,4 +1,4 @@
-"""What transformers and peft need beside a model's weights, noted while the model is at hand."""
+"""Collects the config files that transformers and peft need, while the model is available."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from thinwire.base.private_apis.torch import COMPILED, own_modules
 from thinwire.local_steps.worker.writes import is_quantized
 
 NOTES = "thinwire.json"
-"""Not a file for others, but notes for the export: "adapters" and "quantized"."""
+"""The name of an internal file with notes for the export: "adapters" and "quantized"."""
 KNOWN = ("config.json", "generation_config.json", NOTES)
-"""All that `files_beside` may return."""
+"""All file names that `files_beside` may return."""
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 
 
 class Exported(dict[str, Tensor]):
-    """A model's state by name, and the text of the files that belong beside it.
+    """A model's state dict, and the text of the files that are saved with it.
 
     Args:
         state: plain tensors by name.
-        files: by name, as `files_beside` returns them.
-        whole: False if the state lacks frozen weights and some buffers, as that of a hub does.
+        files: the text of each file by name, as returned by `files_beside`.
+        whole: False if the state lacks frozen weights and some buffers, as a hub's state does.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ def files_beside(model: nn.Module) -> dict[str, str]:
         {}
     """
     inner: Any = model
-    # The children of a scripted module are in no real dict.
+    # A scripted module does not keep its children in a real dict.
     while names := [
         name
         for name in ("module", COMPILED)
@@ -71,9 +71,9 @@ def files_beside(model: nn.Module) -> dict[str, str]:
 
 
 def _adapter(model: Any, name: str) -> dict[str, Any] | None:
-    """Returns an adapter's config, and for each key of its file the model's key of that tensor.
+    """Returns an adapter's config, and a map from the keys in its file to the model's keys.
 
-    Returns None if peft computes what it saves, as in prompt tuning.
+    Returns None if peft computes the tensors that it saves, as in prompt tuning.
     """
     peft, config = sys.modules["peft"], model.peft_config[name]
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers()]

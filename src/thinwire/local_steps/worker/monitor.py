@@ -1,10 +1,10 @@
-"""Follows a sample of the anchor from round to round: for the step sizes, and to find divergence.
+"""Tracks a sample of the anchor across rounds, to adapt step sizes and to detect divergence.
 
-The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
-all come to the same step sizes and the same verdict in the same round, without a message between
-workers, and a replayed run does, too. A worker that was away gets the step sizes and the verdict of
-the others, but not their earlier moves; so its step sizes may differ for a while, which harms no
-replica.
+The anchor is bit-identical on all workers, and the ranks of a site combine their samples. So all
+workers reach the same step sizes and the same divergence decision in the same round without
+communicating, and so does a replayed run. A worker that was away receives the others' step sizes
+and decision, but not their history of updates. Its step sizes may therefore differ for a while,
+which harms no replica.
 """
 
 from __future__ import annotations
@@ -37,27 +37,27 @@ from thinwire.local_steps.worker.site import Site, all_in_site
 from thinwire.transport.ranks.base import CommCoroutine, at_site
 
 MONITOR = "monitor"
-"""The key of its state in a `state_dict`, and in what a worker that was away receives."""
+"""The key of the monitor's state in a `state_dict`, and in the message for a returning worker."""
 ALWAYS_BOOSTS = "always_boosts"
-"""The key of `State.always_boosts`. The releases for which that holds did not write it."""
+"""The key of `State.always_boosts`. Releases that always boosted did not write this key."""
 AGAIN = 20
-"""Rounds until the second warning. Each further one comes after twice as long."""
+"""The number of rounds until the second divergence warning. The interval then doubles each time."""
 MOST_SENT = 2048
-"""The most tensors whose numbers fit into the message for a worker that was away."""
+"""The maximum number of tensors whose statistics fit into the message for a returning worker."""
 NUMBERS = ("checked", "first", "level", "doubled", "swings")
 Record = dict[str, NDArray[Any]]
 """One tensor's part of the fields of a `Trend` and a `Damping`."""
 
 
 class Monitor:
-    """One rank's record of how the agreed model moves.
+    """One rank's record of how the global model moves.
 
-    Memory: some 50 bytes on the host for each entry of the sample; 7 MB for GPT-2.
+    Memory: about 50 bytes on the host per element of the sample; 7 MB for GPT-2.
 
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
-        comparison: how far this worker has come in comparing the workers' updates.
-        skew: how far all workers know their data to differ.
+        comparison: the progress of this worker's comparison of the workers' updates.
+        skew: the degree of non-IID data that all workers have established.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Monitor:
         self.forget()
 
     def forget(self) -> None:
-        """Starts anew, for weights that have nothing to do with the last ones."""
+        """Resets the history, for weights that are unrelated to the previous ones."""
         self._start: Tensor | None = None
         self._damping: Damping | None = None
         self._trend: Trend | None = None
@@ -79,9 +79,10 @@ class Monitor:
         self._aside: dict[str, Record] = {}
 
     def lay_out(self, spans: Spans) -> None:
-        """Sets the tensors of the anchor, also after a program has written to them.
+        """Sets the anchor's tensor layout. It is also called after a script writes to the tensors.
 
-        Each keeps its record: a script may freeze layers in turns, or clip weights in every round.
+        Each tensor keeps its record: a script may freeze layers in turn, or clip weights in every
+        round.
         """
         self._aside = self._aside | {
             name: {field: view.copy() for field, view in record.items()}
@@ -97,12 +98,12 @@ class Monitor:
         self.comparison = self.comparison.after(signs, steps, is_whole)
 
     def set_skew(self, skew: Skew) -> None:
-        """Sets the `skew`, and begins any further comparison anew."""
+        """Sets `skew`, and restarts the comparison."""
         self.skew = skew
         self.comparison = Comparison()
 
     def _of_data(self) -> dict[str, Any]:
-        """Returns what it knows of the workers' data, as plain data; nothing before it compares."""
+        """Returns the non-IID detection state as plain data; empty before any comparison."""
         if self.skew is not Skew.NONE:
             return {"data_differs": True, "skew": self.skew.value}
         began = self.comparison.phase or self.comparison.steps
@@ -123,7 +124,7 @@ class Monitor:
     def _records(
         self, trend: Trend | None, damping: Damping | None
     ) -> Iterator[tuple[str, Record]]:
-        """Yields each tensor's name, and views of its part of these."""
+        """Yields each tensor's name, and views of its part of `trend` and `damping`."""
         if trend is None:
             return
         ends = self._sample.counts.cumsum()
@@ -136,15 +137,15 @@ class Monitor:
             yield name, record
 
     def _begin(self, start: Values, damps: bool) -> tuple[Trend, Damping | None]:
-        """Returns the state at this sample of the anchor, with the records that were set aside."""
+        """Returns a new trend and damping at a sample, restoring the records set aside earlier."""
         trend = Trend.at(start.copy(), self._sample)
         damping = Damping.at(start, self._sample) if damps else None
         for name, record in self._records(trend, damping) if self._aside else ():
             kept = self._aside.get(name, record)
-            # A stored state of a bucket's site may hold the factors alone.
+            # The stored state of a site in a `Bucket` may hold only the factors.
             both = kept.get("values", record["values"]), record["values"]
             low, high = sorted(float(abs(values).max()) for values in both)
-            # Weights of another size were loaded, and have not grown to it.
+            # If weights of a very different magnitude were loaded, that must not count as growth.
             fields = ("factors", "earlier") if high > 4 * low else kept
             for field in record.keys() & kept.keys() & {*fields}:
                 if record[field].shape == kept[field].shape:
@@ -165,11 +166,11 @@ class Monitor:
         return 1.0 if self._boost is None else self._boost.factor
 
     def state(self) -> State:
-        """Returns what the method needs of it."""
+        """Returns the part of the monitor's state that the default method reads."""
         return State(self.factors, self._boost, self.diverged, self._always_boosts)
 
     def before_round(self, anchor: Tensor) -> None:
-        """Keeps the sample from which the run starts, unless it has one."""
+        """Records the anchor's initial sample, unless one is already recorded."""
         if self._trend is None and self._start is None:
             self._start = self._own(anchor)
 
@@ -182,14 +183,14 @@ class Monitor:
         at: Address,
         lr: float,
     ) -> CommCoroutine[str]:
-        """Follows a round's result; returns a warning if the run diverges, else "".
+        """Records a round's result; returns a warning if the run diverges, else "".
 
         Args:
-            anchor: this rank's, after the round.
-            method: None if updates go as they are.
-            settings: the run's.
+            anchor: this rank's anchor after the round.
+            method: the default method; None if updates are sent unchanged.
+            settings: the run's settings.
             site: this rank's site; all its ranks must call this.
-            at: this rank's address there, in the finished round.
+            at: this rank's address in its site, in the finished round.
             lr: the learning rate when that round began.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
@@ -229,7 +230,7 @@ class Monitor:
         return host.to_cpu(anchor.index_select(0, index))
 
     def _whole(self, own: Tensor, site: Site, at: Address) -> CommCoroutine[Values]:
-        """Returns two samples of the whole replica, given this rank's entries of one or two."""
+        """Returns two samples of the whole replica, given this rank's part of one or both."""
         n = len(self._sample)
         values = np.zeros(2 * n, np.float32)
         for row, entries in zip(values.reshape(2, n), own.numpy(), strict=False):
@@ -246,10 +247,10 @@ class Monitor:
         values[np.isnan(values)] = 0
         return values.reshape(2, n)
 
-    # Its state. It is the same on all ranks, so any rank's resumes any other.
+    # Saving and loading. The state is equal on all ranks, so any rank can load any other's.
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns its entry of a worker's state."""
+        """Returns the monitor's entry for a worker's state."""
         state: dict[str, Any] = {} if self.diverged is None else {"diverged": self.diverged}
         if (start := self._start) is not None:
             state["start"] = _tensors({"own": self._sample.own}) | {"values": start.clone()}
@@ -265,7 +266,7 @@ class Monitor:
         return {MONITOR: state | {ALWAYS_BOOSTS: self._always_boosts}} if state else {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Restores it from a worker's state; it starts anew if that has none for these tensors."""
+        """Restores the monitor from a worker's state; resets it if no entry fits these tensors."""
         state = saved.get(MONITOR, {})
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
@@ -283,12 +284,12 @@ class Monitor:
             self._damping = Damping(**damping) if damping else None
             if boost := state.get("boost"):
                 arrays = _arrays({name: boost[name] for name in ("values", "earlier")})
-                # A stored state may have more.
+                # A stored state may have more fields.
                 numbers = {name: boost[name] for name in ("factor", "moves", "steps", "lr")}
                 self._boost = Boost(arrays["values"], arrays["earlier"], **numbers)
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
-        """Starts anew unless all ranks of a site have loaded the same: their updates must agree."""
+        """Resets the monitor unless a site's ranks loaded equal states: updates must agree."""
         seen = self._trend and crc32((self._damping or self._trend).values.tobytes())
         own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
         own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
@@ -301,7 +302,7 @@ class Monitor:
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns what a worker that was away needs to continue with the others' step sizes."""
+        """Returns the state that a returning worker needs to adopt the others' step sizes."""
         told: dict[str, Any] = {ALWAYS_BOOSTS: self._always_boosts}
         if self._damping is None or self._trend is None:
             return {MONITOR: told}
@@ -316,7 +317,7 @@ class Monitor:
     def catch_up(
         self, received: Mapping[str, Any], anchor: Tensor, site: Site, at: Address
     ) -> CommCoroutine[None]:
-        """Continues from another worker's anchor, and from what its `to_json` has returned."""
+        """Continues from another worker's anchor and the result of that worker's `to_json`."""
         told = received.get(MONITOR, {})
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
@@ -333,7 +334,7 @@ class Monitor:
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:
-    """Returns the values at these places, after the start and the length of each run of places.
+    """Encodes the values at `places`, preceded by the start and length of each run of indices.
 
     Example:
         >>> _write_runs(_in_runs(np.array([1, 2, 4]), np.arange(5.0)), found := np.zeros(5))
@@ -362,7 +363,7 @@ def _arrays(tensors: Mapping[str, Tensor]) -> Record:
 
 
 def _way_out(settings: Settings, round: int, first: bool) -> str:
-    """Returns what thinwire does about a run that diverges, and what its user can do."""
+    """Returns the end of a divergence warning: thinwire's response, and advice for the user."""
     advice = "from an earlier checkpoint with a lower learning rate"
     if isinstance(settings.outer, Evened) and first:
         return (

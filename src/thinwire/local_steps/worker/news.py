@@ -1,10 +1,10 @@
-"""Tells a site's other ranks which entries a late round has changed, and their new values.
+"""Tells a site's other ranks which elements a late round has changed, and their new values.
 
-Each rank must know the agreed model as soon as a round has ended; see copies.py. But a late round
-cannot use the site's engine, and whole rows would be the whole model through the host.
-The changes stay on the host unless the program reads that model before the round is applied.
+Each rank must know the global model as soon as a round has ended; see copies.py. But a late round
+cannot use the site's backend, and sending whole rows would move the whole model through the host.
+The changes stay on the host unless the script reads the global model before the round is applied.
 
-A frame has the new values in the tensors' dtype, then one bit for each entry of the sender's rows.
+A frame has the new values in the tensors' dtype, then one bit per element of the sender's rows.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ BITS = host.ints([1 << n for n in range(8)]).to(torch.uint8)
 def broadcast_changes(
     site: Site, copies: Sequence[tuple[Tensor, Tensor]], rows: Sequence[Tensor], at: Address
 ) -> CommCoroutine[list[Callable[[], None]]]:
-    """Writes this rank's new rows into its copies; returns functions that write the others'.
+    """Writes this rank's new rows into its copies, and exchanges the changes within the site.
 
-    Cost: two waits for the device in each block.
+    Returns callbacks that write the other ranks' changes into the copies.
+
+    Cost: two device synchronizations per block.
 
     Args:
-        site: each of its ranks holds all these tensors whole.
-        copies: each tensor, and its agreed values so far.
-        rows: this rank's new rows of each.
+        site: this rank's site, in which every rank holds a full copy of all these tensors.
+        copies: pairs of a tensor and its global values so far.
+        rows: this rank's new rows of each tensor.
         at: this rank's address in the site.
     """
     news = {id(p): new for (p, _), new in zip(copies, rows, strict=True)}
@@ -77,7 +79,7 @@ def _changes_of(old: Tensor, new: Tensor) -> Tensor:
 
 
 def _write_changes(body: Tensor, rows: Sequence[Tensor]) -> None:
-    """Writes what `_changes_of` has found into the tensors that hold the old values."""
+    """Applies a frame body from `_changes_of` to the tensors that hold the old values."""
     old = packed(rows, rows[0].dtype, rows[0].device)
     body = host.to_device(body, old.device)
     cut = len(body) - (len(old) + 7) // 8

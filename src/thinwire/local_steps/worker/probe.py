@@ -1,14 +1,14 @@
-"""Measures what an optimizer does, by a few steps of its miniature on made-up gradients.
+"""Measures an optimizer's behavior by running its miniature on synthetic gradients.
 
-    with longer gradients          are its steps as long as before?          adaptive
-    with gradients that vanish     do its steps go on?                       persists
-    with noisy gradients           do all entries move equally far?          takes_signs
-    with weight decay              does a step take lr x weight_decay?       decays
-    with little decay, in 16 bits  does rounding take it all back?           rounds_decay
+    with larger gradients          are its steps as large as before?         adaptive
+    with vanishing gradients       do its steps continue?                    persists
+    with noisy gradients           do all elements move equally far?         takes_signs
+    with weight decay              does a step remove lr x weight_decay?     decays
+    with little decay, in 16 bits  does rounding cancel the decay?           rounds_decay
     with its own weights moved     does the model follow them?               moves
     with the model moved           are the next steps the same?              doubt
 
-No name of a class counts, and the verdict is the same on all ranks and after a resume.
+The result does not depend on class names, and is the same on all ranks and after a resume.
 """
 
 from __future__ import annotations
@@ -32,34 +32,34 @@ from thinwire.local_steps.worker.site import local
 HALF, STEPS = 6, 14
 """Weights are moved after `HALF` steps, when optimizers such as RAdam have warmed up."""
 FADED = 28
-"""After so many small gradients, little is left of a momentum of 0.95."""
+"""After this many small gradients, little is left of a momentum of 0.95."""
 LR, DECAY, GRADIENT = 2.0**-7, 0.5, 2.0**-5
 NO_DECAY = 2.0**-20
-"""Not 0, for which optimizers such as LAMB take another rule."""
+"""A negligible weight decay. It is not 0, for which optimizers such as LAMB use another rule."""
 TOO_LITTLE = torch.finfo(torch.bfloat16).eps / 8 / LR
-"""A decay that moves no weight in bfloat16 by itself, and tips the rounding of many steps."""
+"""A decay too small to move a bfloat16 weight by itself, which tips the rounding of many steps."""
 FOLLOWS = 0.25
 """The model follows other weights if it makes this share of their move by the last step."""
 Kind = tuple[int, int]
-"""The number of a parameter's group, and its number of axes: an optimizer treats these alike."""
+"""A parameter's group index and number of dimensions; an optimizer treats equal kinds alike."""
 
 
 @dataclass(frozen=True)
 class Behaviour:
-    """What an optimizer was seen to do.
+    """The measured behavior of an optimizer.
 
     Args:
-        doubt: why its updates must not be lengthened, as a clause; "" if they may.
-        adaptive: whether it normalizes its steps, as Adam and Muon do.
-        decays: the parameters of which a step takes lr x weight_decay, apart from all else.
-        moves: for each place of its tensors, whether these are weights that rounds must move.
+        doubt: a clause that says why the optimizer's updates must not be scaled up; "" if they may.
+        adaptive: whether the optimizer normalizes its steps, as Adam and Muon do.
+        decays: the kinds of parameters that get a decoupled weight decay of lr x weight_decay.
+        moves: for each location of its tensors, whether they are weights that rounds must update.
         names: the keys of its state.
-        undoes: whether its steps undo a move of the model all the same; None if it is not known.
+        undoes: whether its steps still undo a change of the model; None if that is unknown.
         trails: whether the model follows weights that run ahead, as in schedule-free methods.
-        persists: whether its steps stay long when the gradients have become small.
-        takes_signs: whether it moves each entry by the learning rate, as Lion does.
-        rounds_decay: those of `decays` that it rounds to the model's 16 bits before the rest of a
-            step, as torch's AdamW does unless it is fused. A small decay then changes no weight.
+        persists: whether its steps stay large when the gradients have become small.
+        takes_signs: whether it moves each element by the learning rate, as Lion does.
+        rounds_decay: the kinds in `decays` whose decay is rounded to the model's 16 bits before the
+            rest of a step, as in torch's unfused AdamW. A small decay then changes no weight.
     """
 
     doubt: str = ""
@@ -86,9 +86,9 @@ def names_in(inner: torch.optim.Optimizer) -> frozenset[Any]:
 
 
 def probe(inner: torch.optim.Optimizer) -> Behaviour:
-    """Returns what an optimizer does; it is left as it was.
+    """Measures an optimizer's behavior, without modifying the optimizer.
 
-    Cost: some 100 steps of a miniature, once.
+    Cost: about 100 steps of a miniature, once.
 
     Example:
         >>> params = [torch.ones(4, 4, requires_grad=True)]
@@ -96,8 +96,8 @@ def probe(inner: torch.optim.Optimizer) -> Behaviour:
         [[(0, 2)], []]
     """
     devices = [params_of(inner)[0].device]
-    # The host is quicker, but only torch's optimizers are known to check where a tensor is. Others
-    # may give its address to a CUDA kernel, whose fault ends all CUDA work of the process.
+    # The host is faster, but only torch's optimizers are known to check a tensor's device. Others
+    # may pass its address to a CUDA kernel, whose fault ends all CUDA work of the process.
     if type(inner).__module__.startswith("torch.optim."):
         devices.insert(0, host.CPU)
     for device in dict.fromkeys(devices):
@@ -111,7 +111,7 @@ def probe(inner: torch.optim.Optimizer) -> Behaviour:
                 return Behaviour("it computes several gradients in one step")
             except Exception as error:
                 LOG.debug("a miniature of %s has failed: %r", type(inner).__name__, error)
-    # A search may well end where it did before a round, without any weights of its own.
+    # A line search may end where it did before a round, even without weights of its own.
     undoes = False if _needs_closure(inner) else None
     return Behaviour("it could not be tried on a small copy of the model", undoes=undoes)
 
@@ -125,8 +125,8 @@ class _Trials:
 
     Args:
         inner: the optimizer.
-        device: where they compute; some have kernels only for a GPU.
-        fresh: True starts without state, and with a gradient for one parameter of each kind.
+        device: the device on which the miniatures run; some optimizers have only GPU kernels.
+        fresh: whether to start without state, and with a gradient for one parameter of each kind.
         sparse: whether gradients are sparse.
     """
 
@@ -159,7 +159,7 @@ class _Trials:
         self._last = inner
 
     def behaviour(self) -> Behaviour:
-        """Runs the trials that decide on gains and on the weights that it keeps."""
+        """Runs the trials that determine the gains, and which optimizer state holds weights."""
         plain = self._run()
         held, names = held_by(self._last), names_in(self._last)
         ways = {place: self._way(pairs) for place, pairs in held.items() if are_weights(pairs)}
@@ -167,7 +167,7 @@ class _Trials:
         moves, pulls = dict.fromkeys(held, False), False
         for place, way in ways.items():
             effect = self._run(decay=DECAY, moved=[place])[-1] - decayed[-1]
-            # First weights that only steer the steps, as Prodigy's do its rate, must stay.
+            # Initial weights that only steer the steps, as in Prodigy's rate, must not be moved.
             steers = not way and bool(effect.any()) and self._along(effect) < FOLLOWS
             moves[place], pulls = not steers, pulls or self._along(effect) >= FOLLOWS
         if pulls and max(ways.values()) > 1.3:
@@ -196,20 +196,20 @@ class _Trials:
         return Behaviour("", adaptive, decays, moves, names, takes_signs=takes_signs)
 
     def persists(self) -> bool:
-        """Returns whether some steps are still long after many small gradients."""
-        # Long ones, since some optimizers normalize only gradients above a limit.
+        """Returns whether some steps are still large after many small gradients."""
+        # Start with large gradients, since some optimizers normalize only above a threshold.
         steps = self._run(scale=256.0, faded=FADED).diff(dim=0)
         each = torch.split(steps, [self._start[t].numel() for t in self._tried], 1)
         return any(own[-4:].norm() > 0.5 * own[STEPS - 4 : STEPS].norm() for own in each)
 
     def rounded_away(self, decays: frozenset[Kind]) -> frozenset[Kind]:
-        """Returns those of these kinds in which a small decay changes no weight of 16 bits."""
+        """Returns the kinds in `decays` for which a small decay changes no 16-bit weight."""
         if not decays or all(p.element_size() > 2 for p in params_of(self._inner)):
             return frozenset()
         try:
             none, little = (self._run(d, dtype=torch.bfloat16) for d in (NO_DECAY, TOO_LITTLE))
         except Exception as error:
-            # Its state is in float32, so it computes a step in that, and rounds once.
+            # The optimizer's state is float32, so it computes a step in float32, and rounds once.
             LOG.debug("a miniature in bfloat16 has failed: %r", error)
             return frozenset()
         each = torch.split(none != little, [self._start[t].numel() for t in self._tried], 1)
@@ -227,7 +227,7 @@ class _Trials:
         )
 
     def _way(self, pairs: Pairs) -> float:
-        """Returns how far these weights have moved in the last run, if the model has moved by 1."""
+        """Returns how far these weights moved in the last trial, relative to the model."""
         start = dict(zip(map(id, params_of(self._last)), self._start, strict=True))
         own = sum(float((like(p, t).to(p) - start[id(p)]).norm()) for p, t in pairs)
         return own / (sum(float((p.detach() - start[id(p)]).norm()) for p, _ in pairs) or 1.0)
@@ -245,15 +245,15 @@ class _Trials:
         faded: int = 0,
         dtype: torch.dtype = torch.float32,
     ) -> Tensor:
-        """Returns the tried parameters before each step and after the last, (steps + 1, n).
+        """Returns the tested parameters before each step and after the last, (steps + 1, n).
 
         Args:
             decay: the weight decay.
             scale: a factor on the gradients.
-            moved: the places of tensors that are moved uphill after `HALF` steps.
-            model: moves these and the model downhill instead, as a round does.
-            faded: further steps, with far smaller gradients.
-            dtype: of the parameters.
+            moved: the locations of the optimizer's tensors to move uphill after `HALF` steps.
+            model: whether to move those tensors and the model downhill instead, as a round does.
+            faded: the number of additional steps, with much smaller gradients.
+            dtype: the parameters' dtype.
         """
         small: list[Tensor] = [nn.Parameter(each.to(dtype, copy=True)) for each in self._start]
         path = []
@@ -285,7 +285,7 @@ class _Trials:
 
 
 def _start_over(optimizer: torch.optim.Optimizer, decay: float) -> None:
-    """Gives a miniature the trials' rates, and the counters and estimates that it began with."""
+    """Sets a miniature's learning rate and decay, and resets its counters and estimates."""
     first = {n: v for n, v in optimizer.defaults.items() if type(v) in (int, float)}
     for group in optimizer.param_groups:
         group.update({name: value for name, value in first.items() if group.get(name) is not None})

@@ -1,6 +1,6 @@
-"""The settings of a `LocalSGD`: one value, whose parts must fit together.
+"""The settings of a `LocalSGD`, as one immutable value with consistency checks.
 
-All ranks compare what `Settings.to_json` returns before the first round.
+All ranks compare the result of `Settings.to_json` before the first round.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Late = int | Literal["auto"]
 OuterOn = Literal["model", "cpu"]
 ResidualDtype = Literal["float32", "bfloat16"]
 Source = Literal["script", "command line", "stored run", "default"]
-"""Who has decided a setting. The run on a hub counts as a stored one."""
+"""The source of a setting's value. The run on a hub counts as a stored run."""
 METHOD = ("compressor", "exchange", "outer")
 """The settings that tell one preset from another."""
 
@@ -60,14 +60,14 @@ class Settings:
     outer_on: OuterOn
     residual: ResidualDtype
     seconds: float | None = None
-    """A hub's limit on the time of a round, beside H."""
+    """A hub's limit on the duration of a round in seconds, which applies in addition to H."""
     sources: Mapping[str, Source] = field(default_factory=dict, compare=False)
     preset: str = field(default="", compare=False)
-    """The name of the preset that has this method, if one has."""
+    """The name of the preset that matches this method; "" if there is none."""
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> Settings:
-        """Returns the settings for what `resolve` has returned, with objects in place of None."""
+        """Builds the settings from the result of `resolve`, with defaults in place of None."""
         own = dict(options)
         own["H"] = staged(own["H"])
         compressor, exchange = own["compressor"], own["exchange"]
@@ -87,7 +87,7 @@ class Settings:
 
     @property
     def stages(self) -> Stages | None:
-        """The schedule of H and lateness, if H is "auto" or replays it."""
+        """The schedule of H and `late`, if H is "auto" or replays such a schedule."""
         return self.H if isinstance(self.H, Stages) else None
 
     @property
@@ -97,11 +97,11 @@ class Settings:
 
     @property
     def overlaps(self) -> bool:
-        """Whether a round may be exchanged beside local steps."""
+        """Whether a round may overlap local steps."""
         return bool(self.late or self.stages)
 
     def late_at(self, round: int, auto: int = 0) -> int:
-        """Returns how late a round is applied; `auto` is what late="auto" has chosen for it."""
+        """Returns by how many steps a round is late; `auto` is the choice of late="auto"."""
         late = self.stages.at(round).late if self.stages else self.late
         if not (late := auto if isinstance(late, str) else late):
             return 0
@@ -114,15 +114,15 @@ class Settings:
         return self.overlaps or (self.fragments, self.residual) != (1, "float32")
 
     def is_typed(self, name: str) -> bool:
-        """Returns whether the command line has decided a setting."""
+        """Returns whether the user set a setting on the command line."""
         return self.sources.get(name) == "command line"
 
     def is_open(self, name: str) -> bool:
-        """Returns whether nobody has decided a setting, so that the worker may choose it."""
+        """Returns whether a setting was left at its default, so that the worker may choose it."""
         return self.sources.get(name) == "default"
 
     def changed(self, source: Source, **values: Any) -> Settings:
-        """Returns these settings with other values, which `source` has decided."""
+        """Returns a copy with new values, and records `source` as the source of each change."""
         new = {name: source for name, value in values.items() if value != getattr(self, name)}
         preset = "" if new.keys() & METHOD else self.preset
         return replace(self, **values, sources={**self.sources, **new}, preset=preset)
@@ -138,10 +138,10 @@ class Settings:
         return self.buffers in ("average", "broadcast")
 
     def check(self, shards: int = 1) -> None:
-        """Raises a ConfigError if a setting is wrong, or two of them disagree.
+        """Raises a ConfigError if a setting is invalid, or two settings conflict.
 
         Args:
-            shards: the ranks that hold one replica together.
+            shards: the number of ranks that hold one replica together.
         """
         one_of(OWNER, "buffers", self.buffers, ("auto", "local", "average", "broadcast"))
         one_of(OWNER, "outer_on", self.outer_on, ("model", "cpu"))
@@ -226,7 +226,7 @@ class Settings:
             "exchange": self.exchange.to_json(),
             "outer": self.outer.to_json(),
             "seed": self.seed,
-            # What was stored with one of these two resumes with the other; see `handshake`.
+            # A run stored with "auto" resumes with "local", and vice versa; see `handshake`.
             "buffers": "local" if self.buffers == "auto" else self.buffers,
             "clear_residual_at_drop": self.clear_residual_at_drop,
             "N": N,

@@ -1,7 +1,7 @@
-"""Adds up the bytes of the ranks that share one link: those of a site, and those of a machine.
+"""Sums the byte counts of the ranks that share one link, in a site or on a machine.
 
-No rank can tell that sum from its own frames: in a ring, one rank of a machine sends all that
-leaves it. So after a round these ranks tell each other their counts, which crosses no link.
+No rank can derive that sum from its own frames: in a ring, one rank sends all traffic that leaves
+its machine. So after a round these ranks exchange their counts, which does not use the slow link.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ R = TypeVar("R")
 
 
 def link_of(members: Membership, replica: float) -> SharedLink:
-    """Returns with whom a rank shares its link. In a run on one machine, each rank has its own.
+    """Describes the ranks that share this rank's link. On a single machine, no link is shared.
 
     Args:
-        members: the rank's place.
-        replica: how many times as many parameters its replica has as its own part.
+        members: the rank's membership.
+        replica: the size of the whole replica, divided by the size of this rank's part.
     """
     machines, rank, N = members.machines, members.rank, members.N
     if members.is_simulated or len(set(machines)) == 1:
@@ -52,7 +52,7 @@ def near_of(machines: Sequence[int], rank: int) -> tuple[int, ...]:
 def of_machine(members: Membership, stats: Stats, round: int) -> CommCoroutine[list[int]]:
     """Returns the sum of `Stats.crossed` over this rank and its counterparts on this machine.
 
-    Cost: 2 steps of about a hundred bytes inside the machine, if it has several workers.
+    Cost: 2 communication steps of about 100 bytes inside the machine, if it has several workers.
     """
     near, own = stats.shared.near, stats.crossed()
     if not near:
@@ -64,14 +64,14 @@ def of_machine(members: Membership, stats: Stats, round: int) -> CommCoroutine[l
 
 
 def add_up(members: Membership, stats: Stats, round: int) -> CommCoroutine[None]:
-    """Gives `stats` the counts of the whole link outside a round; all ranks must call this."""
+    """Updates `stats` with the whole link's counts, outside a round; all ranks must call this."""
     own = {"crossed": (yield from of_machine(members, stats, round))}
     infos = yield from all_in_site(own, members.site, Address(members.site_run, round, 0))
     stats.count_link(added(infos))
 
 
 def added(infos: Sequence[dict[str, Any]]) -> list[int]:
-    """Returns the sum of what these ranks have counted as "crossed".
+    """Returns the elementwise sum of the ranks' "crossed" counts.
 
     Example:
         >>> added([{"crossed": [1, 2, 0]}, {"crossed": [10, 0, 0]}])
@@ -81,7 +81,7 @@ def added(infos: Sequence[dict[str, Any]]) -> list[int]:
 
 
 def _among(ranks: Sequence[int], coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
-    """Runs a coroutine among some ranks of the group, which it numbers from 0."""
+    """Runs a coroutine among a subset of the group's ranks, renumbered from 0."""
     answer: Any = None
     while True:
         try:

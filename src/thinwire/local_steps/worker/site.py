@@ -8,11 +8,12 @@ responsible for the same part.
     rank 0      rows 0:9     <-->    rows 0:9        one group, with its own rounds
     rank 1      rows 9:17    <-->    rows 9:17       another
 
-Where the model is sharded, as by FSDP2 or tensor parallel, a rank's part is its shard. Where
-several ranks of a site hold copies of a tensor, each is responsible for some rows, and copies them
-to the others after each round. So the slow network carries each entry once a site.
+If the model is sharded, as by FSDP2 or tensor parallelism, a rank's part is its shard. If several
+ranks of a site hold copies of a tensor, each is responsible for some rows, and copies them to the
+others after each round. So the slow network carries each element only once per site.
 
-Rows go over the site's own engine, such as NCCL, where it can be used; else as frames over Gloo.
+Rows are sent over the site's own backend ("engine"), such as NCCL, when possible. Otherwise they
+are sent as frames over Gloo.
 """
 
 from __future__ import annotations
@@ -70,9 +71,9 @@ Named = Sequence[tuple[str, Tensor]]
 KEPT = (ConfigError, FrameError)
 """Errors that keep their class when another rank of the site raises them too."""
 LONG = 1 << 26
-"""The largest message, in bytes, that ranks of a site exchange to agree."""
+"""The maximum size in bytes of a consensus message between the ranks of a site."""
 BLOCK = 1 << 24
-"""Entries that a site's ranks copy at a time, so that nobody needs a second whole model."""
+"""The number of elements that a site's ranks copy at a time, to avoid a second full model."""
 
 
 @dataclass(frozen=True)
@@ -80,11 +81,11 @@ class Part:
     """The part of a tensor that one rank of a site is responsible for.
 
     Args:
-        copies: the ranks of the site that hold the same entries, this one included.
-        cuts: how these ranks divide the rows: where each one's begin, and where the last end.
-        low: the first entry of this part, if the tensor's parts are laid one after another.
+        copies: the ranks of the site that hold the same elements, including this rank.
+        cuts: the row boundaries between these ranks: each rank's first row, then the end.
+        low: the first element of this part, if the tensor's parts are concatenated.
         high: the end of this part, in the same order.
-        whole: entries of the whole tensor.
+        whole: the number of elements in the whole tensor.
         by_rows: whether the part is whole rows, and so contiguous in the tensor itself.
     """
 
@@ -105,7 +106,7 @@ class Site:
         size: the site's number of ranks.
         ranks: the global ranks of the site, in order.
         group: the process group of these ranks.
-        formed: whether thinwire has made them a site, and not the program.
+        formed: whether thinwire, rather than the script, has grouped these ranks into a site.
     """
 
     rank: int = 0
@@ -123,23 +124,27 @@ class Site:
             self._engines.update(kind for kind, _, engine in pairs if engine != "gloo")
 
     def can_use_engine(self, tensors: Sequence[Tensor]) -> bool:
-        """Returns whether this rank can now send these tensors by another engine than Gloo."""
+        """Returns whether this rank can now send these tensors over a backend other than Gloo."""
         devices = {t.device for t in tensors}
         fits = len(devices) == 1 and devices.pop().type in self._engines and not self._busy
-        # Another thread's collectives would mix with DDP's, in another order on each rank.
+        # Another thread's collectives would interleave with DDP's differently on each rank.
         return fits and current_thread() is main_thread() and is_running(self.group)
 
     def all_can_use_engine(self, tensors: Sequence[Tensor], at: Address) -> CommCoroutine[bool]:
         """Returns whether `can_use_engine` holds on all ranks of this site."""
         if not self._engines:
             return False
-        # This also finds a rank that is lost. A wait inside NCCL could not be ended.
+        # This also detects a lost rank. A wait inside NCCL could not be interrupted.
         infos = yield from all_in_site({"engine": self.can_use_engine(tensors)}, self, at)
         return all(info.get("engine") for info in infos)
 
     @contextmanager
     def without_engine(self) -> Iterator[None]:
-        """For a round amid a collective of the program, behind which NCCL might queue its own."""
+        """Disables the site's backend inside a `with` block.
+
+        Use it for a round that runs during one of the script's collectives, since NCCL might queue
+        the round's collectives behind that one.
+        """
         self._busy.append(True)
         try:
             yield
@@ -151,7 +156,7 @@ class Site:
         return all(len(self.part(t).copies) == self.size for t in tensors)
 
     def take_from(self, root: int, tensor: Tensor, engine: bool, run: int) -> CommCoroutine[None]:
-        """Overwrites a contiguous tensor with that of one rank, by the engine or in frames."""
+        """Broadcasts a contiguous tensor in place from `root`, over the backend or in frames."""
         raw = tensor.view(-1).view(torch.uint8)
         if engine:
             or_peer_lost(root, dist.broadcast, raw, self.ranks[root], self.group)
@@ -170,11 +175,11 @@ class Site:
         return self._parts[key]
 
     def piece(self, p: Tensor, held: Tensor | None = None) -> Tensor:
-        """Returns a view of the entries of a tensor that this rank is responsible for.
+        """Returns a view of the elements of a tensor that this rank is responsible for.
 
         Args:
             p: the tensor.
-            held: a view into this, instead of what this rank holds of `p`.
+            held: the tensor to take the view from; by default this rank's local tensor of `p`.
         """
         held = local(p) if held is None else held
         return held if self.size == 1 else self.rows(p, self.rank, held)
@@ -204,7 +209,7 @@ class Site:
         Args:
             tensors: the tensors, the same on all ranks of the site.
             at: run and round of the messages; its rank is ignored.
-            held: what this rank holds of each, if it is not in the tensors themselves.
+            held: this rank's local values of each tensor, if they are stored outside the tensors.
         """
         if self.size == 1:
             return
@@ -227,8 +232,8 @@ class Site:
         """Returns a tensor that is laid out as `p`, from the pieces of all ranks of the site.
 
         Args:
-            p: the tensor whose shape and layout it has.
-            piece: float32, this rank's entries of it.
+            p: the tensor whose shape and layout the result gets.
+            piece: float32, this rank's elements of the result.
             at: run and round of the messages; its rank is ignored.
         """
         if self.size == 1:
@@ -254,7 +259,7 @@ class Site:
         rows = {rank: [self.rows(p, rank, own) for p, own in block] for rank in copies}
         others = [rank for rank in copies if rank != self.rank]
         own = Address(at.run, at.round, self.rank, BUFFER_PART)
-        # Joined and divided on the device, since each copy of a single tensor would be a wait.
+        # Concatenate and split on the device, since each separate copy would synchronize.
         device = flat.common_device(rows[self.rank])
         frame = seal(Kind.VECTOR, own, host.bytes_of(flat.read(rows[self.rank], device=device)))
         entries = {rank: sum(t.numel() for t in rows[rank]) for rank in copies}
@@ -268,7 +273,7 @@ class Site:
             reader.end()
 
     def rows(self, p: Tensor, rank: int, held: Tensor) -> Tensor:
-        """Like `piece`, for any rank that holds the same entries as this one."""
+        """Like `piece`, for any rank that holds the same elements as this rank."""
         part = self.part(p)
         if len(part.copies) == 1:
             return held
@@ -295,10 +300,10 @@ class Site:
         return Part(copies, cuts, first, last, math.prod(shape), _by_rows(shape, held))
 
     def _copies(self, mesh: DeviceMesh, placements: tuple[Any, ...]) -> tuple[int, ...]:
-        """Returns the ranks of the site that hold the same entries of a DTensor as this one."""
+        """Returns the ranks of the site that hold the same elements of a DTensor as this rank."""
         there = mesh.mesh.flatten().tolist()
         if len(there) == self.size == 1:
-            return (self.rank,)  # FSDP2 on a single card: such a site names no ranks.
+            return (self.rank,)  # FSDP2 on a single GPU: such a site lists no ranks.
         if not set(there) <= set(self.ranks):
             raise ConfigError(
                 f"a tensor of the model is on ranks {there}, but this site is ranks "
@@ -312,7 +317,7 @@ class Site:
             )
         ]
         at = [self.ranks.index(rank) for rank in alike.flatten().tolist()]
-        # A mesh over some of the site's ranks has parallel ones over the rest.
+        # A mesh over some of the site's ranks has parallel meshes over the other ranks.
         places = sorted(self.ranks.index(rank) for rank in there)
         shifts, left = [], set(range(self.size))
         while left:
@@ -334,19 +339,19 @@ R = TypeVar("R")
 def fail_together(coroutine: CommCoroutine[R], site: Site, at: Address) -> CommCoroutine[R]:
     """Runs a coroutine with other sites; if it fails on one rank of this site, it fails on all.
 
-    So no rank of a site applies what another could not. The counterparts in the other sites have
-    exchanged the same messages, and end in the same way.
+    So no rank of a site applies a result that another rank could not. The counterparts in the other
+    sites have exchanged the same messages, and end in the same way.
 
-    Cost: 2 steps of some bytes inside the site.
+    Cost: 2 communication steps of a few bytes inside the site.
 
     Args:
-        coroutine: this rank's; each other rank of the site runs the same for its part.
+        coroutine: this rank's coroutine; each other rank of the site runs the same for its part.
         site: this rank's site.
         at: run and round of the messages; its rank is ignored.
 
     Raises:
-        NonFiniteError: on some rank of the site, and no rank has another error.
-        ThinwireError: the error of the first rank that has another one.
+        NonFiniteError: some rank of the site raised it, and no rank has another error.
+        ThinwireError: the error of the first rank that has any other error.
     """
     if site.size == 1:
         return (yield from coroutine)
@@ -383,7 +388,7 @@ def first_error(
 
 
 def difference_in_site(infos: list[Info]) -> str | None:
-    """Returns which setting or tensor wrongly differs between the ranks of a site, or None.
+    """Describes a setting or tensor that wrongly differs between a site's ranks; None if none does.
 
     Args:
         infos: each rank's handshake info with its `shares`, in rank order.
@@ -465,9 +470,9 @@ def _from_json(info: Info, rank: int) -> ThinwireError:
 
 
 def local(p: Tensor) -> Tensor:
-    """Returns the part of a tensor that this rank holds, in its own memory.
+    """Returns this rank's local part of a tensor, without copying it.
 
-    A complex entry counts as two real ones, along a last axis.
+    A complex element becomes two real ones, along a new last dimension.
     """
     if not is_sharded(p):
         return torch.view_as_real(p.detach().resolve_conj()) if p.is_complex() else p
@@ -476,12 +481,12 @@ def local(p: Tensor) -> Tensor:
 
 
 def real_shape(p: Tensor) -> tuple[int, ...]:
-    """Returns the shape of a whole tensor, with an axis for the two parts of complex entries."""
+    """Returns a tensor's global shape, with a last dimension of 2 if the tensor is complex."""
     return (*p.shape, 2) if p.is_complex() else tuple(p.shape)
 
 
 def held_as(p: Tensor, held: Tensor) -> Tensor:
-    """Returns a tensor that is spread over the ranks of a site as `p` is.
+    """Returns a tensor that is distributed over the ranks of a site in the same way as `p`.
 
     Args:
         p: the tensor whose layout it gets.
@@ -491,7 +496,7 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
         return torch.view_as_complex(held.contiguous().clone()) if p.is_complex() else held
     sharded = cast("DTensor", p)
     if local(p).device.type != sharded.device_mesh.device_type:
-        # With CPU offload the shards are on the host, and `from_local` would copy to the card.
+        # With CPU offload the shards are on the host, and `from_local` would copy to the GPU.
         offloaded = torch.empty_like(p, dtype=held.dtype, requires_grad=False)
         local(offloaded).copy_(held)
         return offloaded
@@ -504,14 +509,14 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
 
 def is_sharded(p: Tensor) -> bool:
     """Returns whether a tensor is spread over a mesh of ranks, as a DTensor."""
-    if type(p) in (nn.Parameter, Tensor):  # Asked several times a step for every parameter.
+    if type(p) in (nn.Parameter, Tensor):  # Called several times per step for every parameter.
         return False
     module = module_of_dtensor()
     return module is not None and isinstance(p, module.DTensor)
 
 
 def cells_of(p: Tensor) -> tuple[slice, ...]:
-    """Returns which cells of the whole tensor this rank holds, as a slice for each axis."""
+    """Returns this rank's region of a DTensor, as one slice per dimension; () for other tensors."""
     if not is_sharded(p):
         return ()
     sharded = cast("DTensor", p)
@@ -520,11 +525,11 @@ def cells_of(p: Tensor) -> tuple[slice, ...]:
 
 
 def span_of(p: Tensor) -> tuple[int, int, bool]:
-    """Returns which entries of a DTensor this rank holds.
+    """Returns the range of a DTensor's elements that this rank holds.
 
     Returns:
-        The first entry and the end, counted as if the tensor's parts lay one after another, and
-        whether they are whole rows, and so contiguous in the tensor itself.
+        The first element and the end, counted as if the tensor's parts were concatenated, and
+        whether the elements are whole rows, and so contiguous in the tensor itself.
     """
     sharded = cast("DTensor", p)
     held, offset = _place(tuple(p.shape), sharded.device_mesh, sharded.placements)
@@ -565,13 +570,13 @@ _Copy = tuple[Tensor, Tensor]
 def packed(
     rows: Sequence[Tensor], dtype: torch.dtype, device: torch.device, read: bool = True
 ) -> Tensor:
-    """Returns these tensors one after another; if they are not `read`, only room for them."""
+    """Flattens and concatenates tensors; if `read` is False, the result is uninitialized."""
     vector = torch.empty(sum(t.numel() for t in rows), dtype=dtype, device=device)
     return flat.read(rows, out=vector) if read else vector
 
 
 def blocks_of(tensors: Sequence[_Copy]) -> list[list[_Copy]]:
-    """Divides tensors into groups of one dtype, and of `BLOCK` entries or a single tensor."""
+    """Groups tensors by dtype into blocks of at most `BLOCK` elements, or of a single tensor."""
     blocks: list[list[_Copy]] = []
     room = 0
     for tensor, held in sorted(tensors, key=lambda each: str(each[1].dtype)):

@@ -1,13 +1,13 @@
-"""The default, `buffers="auto"`: the running statistics of normalization layers follow the weights.
+"""Shares the running statistics of normalization layers, for the default `buffers="auto"`.
 
-A layer counts if it has `track_running_stats`, as BatchNorm and InstanceNorm do. So all workers
-know the same layers without a message, and a model without such a layer sends nothing. A worker
-keeps the statistics of the last round beside the anchor. In a round it sends the layers that have
-changed since, and receives their means over the workers.
+A layer is included if it has `track_running_stats`, as BatchNorm and InstanceNorm do. So all
+workers find the same layers without communicating, and a model without such a layer sends nothing.
+A worker keeps the statistics of the last round along with the anchor. In a round it sends the
+layers that have changed since, and receives their means over the workers.
 
-Unlike the buffers of `buffers="average"`, they are not divided among the ranks of a site: those of
-its first rank count, as under `DistributedDataParallel`. And a late round leaves the model's own
-statistics alone: with the steps since added to a mean, a variance could become negative.
+Unlike the buffers of `buffers="average"`, statistics are not divided among the ranks of a site:
+the first rank's values are used, as under `DistributedDataParallel`. A late round leaves the
+model's own statistics alone, since adding later steps to a mean could make a variance negative.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ R = TypeVar("R")
 STATISTICS = "statistics"
 """The key in a worker's state that holds the statistics of the last round, by name."""
 FIRST = {"running_mean": 0.0, "running_var": 1.0, "num_batches_tracked": 0.0}
-"""The statistics of a layer, with the values that a new one has."""
+"""The statistics of a layer, with their initial values."""
 Layout = list[list[list[Any]]]
 """For each layer: name, shape and dtype of each of its statistics, as JSON."""
 
@@ -49,7 +49,7 @@ class Layer:
 
     Args:
         module: the layer.
-        names: by the name of each statistic in the layer, its name in the model.
+        names: maps each statistic's name in the layer to its name in the model.
     """
 
     def __init__(self, module: nn.Module, names: Mapping[str, str]) -> None:
@@ -58,9 +58,10 @@ class Layer:
         self.size = sum(t.numel() for t in self._held.values())
 
     def tensors(self) -> list[Tensor]:
-        """Returns the layer's present buffers; `module.to()` replaces them.
+        """Returns the layer's current buffers, which `module.to()` replaces.
 
-        If one was removed or resized, it returns the old one: the rounds then leave it alone.
+        For a buffer that was removed or resized, it returns the old tensor, so that rounds leave
+        the new one alone.
         """
         buffers = own_buffers(self.module)
         for leaf, held in self._held.items():
@@ -71,7 +72,7 @@ class Layer:
 
 
 def layers_of(given: Given) -> list[Layer]:
-    """Returns the layers of a model that track running statistics; none for parameters."""
+    """Returns a model's layers that track running statistics; none if given only parameters."""
     if not isinstance(given, nn.Module):
         return []
     names = {id(buffer): unwrapped_name(name) for name, buffer in given.named_buffers()}
@@ -109,16 +110,16 @@ def _is_plain(buffer: Tensor) -> bool:
 class Statistics(SharedBuffers):
     """A model's running statistics, and their values after the last round.
 
-    Vectors are (b,) float32 on the host, with all layers, whole on each rank of a site. An empty
-    one stands for no news.
+    Vectors are (b,) float32 on the host. They cover all layers, and each rank of a site holds them
+    in full. An empty vector means that nothing has changed.
 
     Args:
         given: the model or its parameters.
         site: the ranks that hold this replica.
-        settings: of the worker.
+        settings: the worker's settings.
 
     Attributes:
-        sizes: entries of each layer.
+        sizes: the number of elements in each layer.
         shares: whether the model has statistics that all workers know of.
     """
 
@@ -133,7 +134,7 @@ class Statistics(SharedBuffers):
         self.begin()
 
     def move(self, device: torch.device) -> None:
-        """Does nothing: agreed statistics are always on the host."""
+        """Does nothing, since the global statistics are always on the host."""
 
     def _take(self, layers: list[Layer]) -> None:
         self._layers, self.sizes = layers, [layer.size for layer in layers]
@@ -155,12 +156,12 @@ class Statistics(SharedBuffers):
 
     @property
     def agreed(self) -> Tensor:
-        """The values after the last round; the present ones if these are not known."""
+        """The global values after the last round; the model's current values if none are known."""
         return self._usable(self.read()) if self._last is None else self._last
 
     @property
     def common(self) -> Tensor:
-        """What a worker that catches up receives: `agreed`, if all workers know these layers."""
+        """The values for a worker that catches up: `agreed` if `shares` is set, else empty."""
         return self.agreed if self.shares else host.empty(0)
 
     @property
@@ -170,43 +171,43 @@ class Statistics(SharedBuffers):
 
     @property
     def in_training(self) -> bool:
-        """Whether a forward pass would now change some of them."""
+        """Whether a forward pass would now change any of the statistics."""
         return any(layer.module.training for layer in self._layers)
 
     def __len__(self) -> int:
         return len(self.spans.names)
 
     def begin(self) -> None:
-        """Takes the model's present values as the agreed ones."""
+        """Adopts the model's current statistics as the global ones."""
         self._last = self._usable(self.read())
         if self._others is not None:
             self._others.begin(self.tensors)
 
     def loaded(self) -> None:
-        """Takes the statistics that came with weights that the program has loaded."""
+        """Adopts the statistics that the script has loaded together with weights."""
         self.begin()
         self._sends_all = True
 
     def were_reset(self) -> set[int]:
-        """Returns the identities of statistics that the program has reset, to measure them anew."""
+        """Returns the ids of the statistics that the script has reset for recalibration."""
         reset = set()
         pairs = zip(self._layers, self._split(self.read()), self._split(self.agreed), strict=True)
         for layer, now, agreed in pairs:
-            # Its count of batches comes last.
+            # The layer's batch count is its last element.
             if "num_batches_tracked" in layer.names and now[-1] == 0 < agreed[-1]:
                 reset |= {id(tensor) for tensor in layer.tensors()}
         return reset
 
     def read(self) -> Tensor:
-        """Returns the model's present values."""
+        """Returns the model's current statistics as one vector."""
         if not (tensors := self.tensors):
             return host.empty(0)
-        # Joined on the device: each copy to the host is a wait.
+        # Concatenate on the device, since each copy to the host synchronizes.
         there = [t.detach().reshape(-1).to(tensors[0].device, torch.float32) for t in tensors]
         return host.to_cpu(torch.cat(there))
 
     def keep(self, agreed: Tensor) -> None:
-        """Takes agreed values, rounded as the model would hold them, and leaves the model alone."""
+        """Stores new global values, rounded to the model's dtypes, without writing the model."""
         if not len(agreed) or agreed is self._last:
             return
         tensors, agreed = self.tensors, self._usable(host.to_cpu(agreed))
@@ -216,7 +217,7 @@ class Statistics(SharedBuffers):
         self._last = agreed
 
     def write(self, agreed: Tensor) -> None:
-        """Writes agreed values into the layers that hold others."""
+        """Stores new global values, and writes them into the layers whose values differ."""
         if not len(agreed):
             return
         self.keep(agreed)
@@ -224,14 +225,14 @@ class Statistics(SharedBuffers):
         differ = [(layer, new) for layer, new, now in layers if not torch.equal(new, now)]
         if not differ:
             return
-        # Like the layer's own updates, this must not count as a write for a backward pass to come.
+        # Like the layer's own updates, this must not bump the version for a pending backward pass.
         tensors = [tensor.data for layer, _ in differ for tensor in layer.tensors()]
         values = torch.cat([new for _, new in differ]).to(tensors[0].device)
         for tensor, part in zip(tensors, flat.pieces(values, tensors), strict=True):
             tensor.copy_(part)
 
     def agreed_copies(self) -> dict[int, Tensor]:
-        """Returns copies of the statistics as they were after the last round, by their identity."""
+        """Maps the id of each statistic to a copy that holds its values after the last round."""
         if self._last is None or not (tensors := self.tensors):
             return {}
         copies = {}
@@ -259,10 +260,10 @@ class Statistics(SharedBuffers):
     # In a round.
 
     def changed(self, values: Tensor | None) -> Layers:
-        """Returns the layers that a worker with these values sends: changed, and finite.
+        """Returns the layers that a worker with these values sends: the changed, finite ones.
 
         Args:
-            values: the model's when the round began; None for a worker that sends nothing.
+            values: the model's statistics when the round began; None if the worker sends nothing.
         """
         if values is None or not len(values):
             return {}
@@ -282,7 +283,7 @@ class Statistics(SharedBuffers):
         return finite
 
     def with_layers(self, layers: Layers) -> Tensor:
-        """Returns the agreed values, with these layers in place of their old ones."""
+        """Returns the global statistics as one vector, with the given layers replaced."""
         if not layers:
             return self.agreed
         return torch.cat([layers.get(n, old) for n, old in enumerate(self._split(self.agreed))])
@@ -294,11 +295,11 @@ class Statistics(SharedBuffers):
     def beside(
         self, exchange: CommCoroutine[R], values: Tensor | None, ctx: RoundContext
     ) -> CommCoroutine[tuple[R, Tensor]]:
-        """Runs an exchange; returns its result, and the values that the ranks agree on meanwhile.
+        """Runs an exchange, and shares the statistics with it; returns its result and the values.
 
         Args:
-            exchange: a coroutine of all ranks.
-            values: as for `changed`.
+            exchange: a coroutine that all ranks run.
+            values: the model's statistics when the round began; None if the worker sends nothing.
             ctx: the round's context.
         """
         if self.shares and self._in_step and ctx.N > 1 and self._site.rank == 0:
@@ -311,7 +312,7 @@ class Statistics(SharedBuffers):
         return result, self.with_layers(self.changed(values))
 
     def in_site(self, agreed: Tensor, at: Address) -> CommCoroutine[Tensor]:
-        """Returns the values of this site's first rank, on all its ranks."""
+        """Broadcasts the statistics from this site's first rank, and returns them."""
         site = self._site
         if site.size == 1 or not self.shares:
             return agreed
@@ -319,7 +320,7 @@ class Statistics(SharedBuffers):
         return (yield from at_site(sent))
 
     def alone(self, values: Tensor | None, ctx: RoundContext, at: Address) -> CommCoroutine[Tensor]:
-        """Returns the values that all ranks of all sites agree on, without an exchange."""
+        """Shares the statistics across all sites without an exchange, and returns the result."""
         if not self.shares:
             return self.with_layers(self.changed(values))
         _, agreed = yield from fail_together(
@@ -328,20 +329,20 @@ class Statistics(SharedBuffers):
         return (yield from self.in_site(agreed, at))
 
     def at_finish(self, ctx: RoundContext, at: Address, first: bool) -> CommCoroutine[Tensor]:
-        """Returns the values that training ends with; see `SharedBuffers.at_finish`."""
+        """Returns the final statistics of a run; see `SharedBuffers.at_finish`."""
         return (yield from self.alone(None if first and ctx.rank else self.read(), ctx, at))
 
     def sent(self) -> None:
-        """Notes that a round has counted the layers that this worker has sent."""
+        """Records that a round has included the layers that this worker sent."""
         self._sends_all = False
 
-    # What it cannot share.
+    # Buffers that cannot be shared.
 
     def look_at_others(self, can_average: bool) -> None:
-        """Warns once of each other buffer that training has changed.
+        """Warns once about each buffer, other than the statistics, that training has changed.
 
         Args:
-            can_average: whether the worker's group takes `buffers="average"`.
+            can_average: whether the worker's group supports `buffers="average"`.
         """
         if self._others is not None:
             way_out = "Give buffers='local' if each worker may have its own"
@@ -349,10 +350,10 @@ class Statistics(SharedBuffers):
             self._others.look(self.tensors, way_out)
 
     def follow(self, modules: Iterable[nn.Module], named: Named) -> None:
-        """Keeps this worker's own statistics of each round, where only parameters were given.
+        """Tracks this worker's own statistics per round, if only parameters were given.
 
         Args:
-            modules: those that hold the parameters.
+            modules: the modules that hold the parameters.
             named: the parameters.
         """
         places = {id(p): (number, name) for number, (name, p) in enumerate(named)}
@@ -375,7 +376,7 @@ class Statistics(SharedBuffers):
             "buffers='local', if each worker may have its own",
         )
 
-    # In a worker's state.
+    # Saving and loading.
 
     def state_dict(self, copies: bool) -> dict[str, Any]:
         """Returns the statistics of the last round by name, for a worker's state."""
@@ -386,18 +387,18 @@ class Statistics(SharedBuffers):
         return {STATISTICS: {"values": named, "sends_all": self._sends_all}}
 
     def load_state_dict(self, saved: Mapping[str, Any] | None) -> None:
-        """Restores them from a worker's state; None keeps those that the group has sent."""
+        """Restores the statistics from a worker's state; None keeps the group's values."""
         if self._others is not None:
             self._others.forget()
         if saved is None:
             return
         self._saved = saved.get(STATISTICS)
         if not self._restore():
-            # Saved with buffers="local". Until the next round the model's own values count.
+            # Saved with buffers="local". The model's own values are used until the next round.
             self._last, self._sends_all = None, True
 
     def _restore(self) -> bool:
-        """Takes the values that were loaded, if they are those of these layers."""
+        """Adopts the loaded statistics if they match these layers; returns whether they did."""
         named = self._saved["values"] if self._saved else {}
         shapes = {name: tuple(values.shape) for name, values in named.items()}
         if not named or shapes != dict(zip(self.spans.names, self.spans.shapes, strict=True)):
@@ -414,9 +415,9 @@ def shared_buffers(
 
     Args:
         given: the model or its parameters.
-        named: what `named_buffers` returned.
+        named: the result of `named_buffers`.
         site: the ranks that hold this replica.
-        settings: of the worker.
+        settings: the worker's settings.
         device: the device on which rounds compute.
     """
     if settings.buffers == "auto":

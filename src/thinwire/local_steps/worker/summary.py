@@ -1,4 +1,4 @@
-"""What the log says of a run: at its start what it will send, and at its end what it has sent."""
+"""Logs a run's expected traffic at its start, and its actual traffic at its end."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LOG = logging.getLogger("thinwire")
 
 
 class Summarized(Protocol):
-    """What `announce` needs to know of a worker."""
+    """The attributes of a worker that `announce` reads."""
 
     settings: Settings
     stats: Stats
@@ -55,7 +55,10 @@ class Summarized(Protocol):
 
 
 def announce(run: Summarized, workers: str) -> Summary:
-    """Logs what `workers`, such as "4 workers", are about to send, and later what they sent."""
+    """Logs a run's expected traffic, and returns a `Summary` that logs the total at its end.
+
+    `workers` describes the group, such as "4 workers".
+    """
     settings, d = run.settings, sum(p.numel() for _, p in run.named)
     when, C = round_length(settings.H), settings.compressor
     # Each rank of a site sends the update of its part.
@@ -92,7 +95,7 @@ def announce(run: Summarized, workers: str) -> Summary:
 
 
 def method_in_words(settings: Settings) -> str:
-    """Returns the name of the preset, if it is one, and what a round sends."""
+    """Describes the method for the log: the preset's name, if any, and the compression."""
     C = settings.compressor.settled
     words = [settings.preset] if settings.preset else []
     if isinstance(C, ByTensor):
@@ -154,9 +157,9 @@ def round_length(H: HSchedule) -> str:
 
 
 def expected_bytes(C: Compressor, spans: Spans) -> int:
-    """Returns about how long the frame of an update is, without compressing one.
+    """Estimates the size in bytes of an update's frame, without compressing an update.
 
-    The positions of k entries of n take about log2 C(n, k) bits; `nbytes` allows for a bitmap.
+    The positions of k out of n elements take about log2 C(n, k) bits; `nbytes` allows for a bitmap.
     Codes count at their full width, though entropy coding may shorten them.
 
     Args:
@@ -190,16 +193,16 @@ def _may_shrink_much(C: Compressor, spans: Spans) -> bool:
 
 
 class Summary:
-    """Checks at each `sync()` if a run has sent enough to learn; logs the result when it ends.
+    """Checks at each `sync()` whether a run has sent enough to learn, and logs that at its end.
 
     Args:
-        run: of this worker, before its first round.
+        run: the worker, before its first round.
 
     Attributes:
-        stages: what `H="auto"` has chosen, if anything.
-        what: what its last line says has ended.
-        speed_up: a sentence on what the run has gained; "" if that is not known.
-        lost_after: the number of rounds after which the worker has last lost the others.
+        stages: the schedule that `H="auto"` has chosen, if any.
+        what: the subject of the final log line, such as "training".
+        speed_up: a sentence on the run's speedup; "" if that is unknown.
+        lost_after: the number of rounds after which the worker last lost contact with the others.
     """
 
     def __init__(self, run: Summarized) -> None:
@@ -212,11 +215,11 @@ class Summary:
         self.lost_after: int | None = None
 
     def forget_start(self) -> None:
-        """Stops judging: after a checkpoint was loaded, how far the model has moved is unknown."""
+        """Disables the check: after a checkpoint is loaded, the model's total change is unknown."""
         self._start = None
 
     def look(self, run: Summarized) -> None:
-        """Judges the run as if it ended here."""
+        """Checks whether the run would have sent too little if it ended now."""
         if run.round > run.stats.rounds:
             self.forget_start()  # This worker has seen only a part of the run.
         if run.residual is not None and self._start is not None:
@@ -225,12 +228,12 @@ class Summary:
             self._problem = too_much_unsent(self._start, now, left, C, rounds)
 
     def ended(self, stats: Stats, process: int) -> None:
-        """Logs what a run has sent, and whether that was too little."""
+        """Logs the run's total traffic, and warns if it sent too little to learn."""
         if not stats.rounds or process != os.getpid():
             return
         error = ending_error()
         if self.lost_after == stats.rounds or is_lost_rank(error):
-            return  # The error stays the last line, where other ranks' messages point.
+            return  # Keep the error as the last line, since other ranks' messages point to it.
         text = repr(stats)
         if join := command_options().get("join"):
             machines = self.most_workers if join.get("elastic") else join.get("machines", 1)
@@ -247,18 +250,18 @@ class Summary:
             log_warning("short-run", self._problem)
 
 
-# A warning at the end of a run that has sent too little of what its workers learned. Error
-# feedback keeps what a round leaves out. If a run ends before most of that was sent, the model
-# knows little of what its workers learned, and nothing else would show it.
+# A warning at the end of a run that has sent too little of its workers' updates. Error feedback
+# keeps the part of an update that a round drops. If a run ends before most of that was sent, the
+# model lacks most of the workers' progress, and nothing else would reveal it.
 
 MOST = 0.5
-"""A run was too short if its residual is longer than this times the way that the model moved."""
+"""A run was too short if its residual's norm exceeds this fraction of the model's total change."""
 ENTRIES = 1 << 16
-"""The most entries of a vector that are compared, evenly spread: they show as much as all."""
+"""The maximum number of evenly spaced elements to compare, which represent the whole vector."""
 
 
 def sampled(vector: Tensor) -> Tensor:
-    """Returns a copy of at most 65536 entries of a vector, always the same ones.
+    """Returns a copy of at most 65536 elements of a vector, always at the same positions.
 
     Example:
         >>> sampled(torch.arange(200_000.0))[:3].tolist()
@@ -273,11 +276,11 @@ def too_much_unsent(
     """Returns a warning, with what to change, if a run has sent too little to learn; else None.
 
     Args:
-        start: what was `sampled` of the model before the first round.
-        end: of the model now.
-        residual: of this worker's residual now.
-        compressor: of the run.
-        rounds: how many the run had.
+        start: the `sampled` model before the first round.
+        end: the `sampled` model now.
+        residual: the `sampled` residual of this worker now.
+        compressor: the run's compressor.
+        rounds: the number of rounds in the run.
     """
     moved, left = (float(torch.linalg.vector_norm(v.double())) for v in (end - start, residual))
     if not rounds or not left > MOST * moved:

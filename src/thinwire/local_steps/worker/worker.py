@@ -79,43 +79,43 @@ class Worker:
     """Keeps one worker's state between two rounds, and keeps it consistent with the model.
 
     A round reads the state, and replaces it at its end. Only the worker's methods assign its
-    attributes. Other jobs have their own objects: `placement`, `writes` and `inner_watch`.
+    attributes. Other tasks are delegated to `placement`, `writes` and `inner_watch`.
 
     Args:
         given: the model or its parameters.
         inner: the optimizer that takes the local steps.
-        settings: how its rounds work.
-        members: its rank in the group, and its transports.
+        settings: the settings of the rounds.
+        members: the worker's rank in the group, and its transports.
 
     Raises:
         ConfigError: the settings are wrong, or do not fit the model.
 
     Attributes:
         placement: knows which device holds `state`, and how much GPU memory is free.
-        writes: checks what the program writes into the model.
-        inner_watch: checks the inner optimizer, and moves the weights that it keeps.
-        tracked: the tensors that the rounds move.
+        writes: checks the script's writes to the model.
+        inner_watch: checks the inner optimizer, and updates the optimizer's own weights.
+        tracked: the tensors that rounds update.
         shared: the buffers that are equal on all workers.
-        copies: the agreed values of tensors that other ranks of its site hold, too.
-        lead: which tensors are ahead of the anchor by a fraction of the residual.
-        drift: corrects its gradients if its data is unlike the other workers' data.
-        monitor: follows how the anchor moves.
+        copies: the global values of tensors that other ranks of this site also hold.
+        lead: tracks which tensors are ahead of the anchor by a fraction of the residual.
+        drift: corrects the gradients if the workers' data is non-IID.
+        monitor: tracks how the anchor moves.
         spans: the layout of this rank's part of the tracked tensors.
         whole_spans: the layout of the whole tensors.
         convolutions: the indices of the tensors that are convolution kernels.
-        parts: the fragments of the model that take turns; one if each round moves all of it.
+        parts: the model's fragments, which are exchanged in turn; one if the model is not split.
         state: the anchor, and the state of the exchange and of the outer step.
         ahead: whether the model holds local steps that are not in the anchor yet.
-        change: what the program has changed in the model since the last round.
+        change: the script's change to the model since the last round, if any.
         lr: the learning rate when the last round began.
         refused: the number of rounds in a row that have failed because of a NaN or an infinity.
         present: the number of workers in the last round; before the first, the group's limit.
-        step_ratio: the script's steps on one machine, over those of this run.
+        step_ratio: the number of steps that the script takes on one machine, divided by this run's.
         has_former_method: whether it uses the defaults of a stored run; see `resume_as`.
         stats: bytes so far, by kind of frame.
         unsent: counts the local steps that no round has sent, for a warning at the end.
-        agreed_settings, tensors: what must be equal on all ranks, as plain data.
-        frozen: the tensors that no round moves, and `sums` their checksums.
+        agreed_settings, tensors: the plain data that must be equal on all ranks.
+        frozen: the tensors that no round updates. `sums` holds their checksums.
         quantized: the checksums of quantized weights, which are not among `frozen`.
         reads_own: whether `state_dict` of the model returns this worker's own tensors.
         summary: logs the end of the run, on the first rank.
@@ -151,7 +151,7 @@ class Worker:
         check_same(named, self.inner, isinstance(given, Part))
         check_finite(named)
         alone = members.fixed and not members.has_peers
-        # A worker that enters a run later has buffers that have seen other data.
+        # A worker that joins a run later has buffers that were computed from other data.
         self.frozen: Named = [] if alone else named_frozen(given, buffers=members.fixed)
         self.sums, self.quantized = summed(self.frozen), {} if alone else quantized_sums(given)
         self.tensors = described(named, "parameter", site) + described(buffers, "buffer", site)
@@ -175,10 +175,10 @@ class Worker:
         self.restart(flat.read(self.params, device=self.device))
 
     def configure(self, source: Source, **changed: Any) -> None:
-        """Changes settings during a run, as `source` has decided.
+        """Changes settings during a run, and records `source` as their source.
 
         Raises:
-            ConfigError: the new ones are wrong, or do not fit together; nothing is changed.
+            ConfigError: the new settings are invalid or conflict. Nothing is changed.
         """
         settings = self.settings.changed(source, **changed)
         settings.check(self.site.size)
@@ -209,28 +209,28 @@ class Worker:
         return True
 
     def take_settings(self, settings: Settings) -> None:
-        """Replaces the agreed settings. The new ones must fit the present `state`."""
+        """Replaces the settings that all ranks share. The new ones must fit the current `state`."""
         self.settings, self.has_former_method = settings, False
         self.agreed_settings = settings.to_json(self.members.N, self.site.size)
         self.lay_out(self.named)
 
     def count_workers(self, n: int) -> None:
-        """Notes how many workers a round has."""
+        """Records the number of workers in a round."""
         self.present = n
 
     def set_step_ratio(self, ratio: float) -> None:
-        """Notes that one machine would take so many times this run's steps."""
+        """Records that a single machine would take `ratio` times as many steps as this run."""
         self.step_ratio = ratio
 
     def announce(self, workers: str) -> None:
-        """Logs what the run will send, and at its end what it sent; `workers` is as "4 workers"."""
+        """Logs the expected traffic now and the total at the end; `workers` is like "4 workers"."""
         self.summary = announce(self, workers)
 
     def count_in(self, stats: Stats) -> None:
         """Counts bytes and rounds in these counters from now on."""
         self.stats = stats
 
-    # Its group and its site.
+    # The group and the site.
 
     @property
     def site(self) -> Site:
@@ -259,11 +259,11 @@ class Worker:
 
     @property
     def notes(self) -> list[str]:
-        """What the exchange has chosen for this group by itself, and why."""
+        """The exchange's automatic choices for this group, with reasons."""
         return self.notes_for(self.members.N)
 
     def notes_for(self, N: int) -> list[str]:
-        """Returns what the exchange chooses by itself for a round of N workers, and why."""
+        """Returns the exchange's automatic choices for a round of N workers, with reasons."""
         return self.settings.exchange.notes_for(self.settings.compressor, N)
 
     def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
@@ -271,11 +271,11 @@ class Worker:
         return self.members.run_coroutine(coroutine, self.stats)
 
     def abort(self) -> None:
-        """Ends the waits of a round that runs in another thread."""
+        """Interrupts the blocking calls of a round that runs in another thread."""
         self.members.abort()
 
     def fail_together(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
-        """Runs a coroutine with other sites; if it fails on a rank of this site, it does on all."""
+        """Runs a coroutine with other sites; a failure on one rank of this site raises on all."""
         return fail_together(coroutine, self.site, self.at_site)
 
     def on_each(self, act: Callable[[], R]) -> CommCoroutine[R]:
@@ -291,11 +291,11 @@ class Worker:
         """Calls `act` on the first rank of this site; if it fails, all ranks raise its error."""
         yield from self.on_each(act if self.site.rank == 0 else lambda: None)
 
-    # Its model.
+    # The model.
 
     @property
     def named(self) -> Named:
-        """The tensors that the rounds move, as this rank holds them."""
+        """The tensors that rounds update, by name, as this rank holds them."""
         return self.tracked.named
 
     @property
@@ -310,7 +310,7 @@ class Worker:
         return [*(p for _, p in self.named), *buffers]
 
     def lay_out(self, named: Named) -> None:
-        """Sets the tensors that the rounds move from now on."""
+        """Sets the tensors that rounds update from now on."""
         settings, spans = self.settings, self.site.spans(named)
         whole = Spans(spans.names, tuple(real_shape(p) for _, p in named))
         self.stats.shared = link_of(self.members, whole.d / max(1, spans.d))
@@ -328,7 +328,7 @@ class Worker:
 
     @contextmanager
     def restored_on_error(self) -> Iterator[None]:
-        """Undoes a change of the tensors that the rounds move, if the `with` block fails."""
+        """Restores the tensor layout and the round state if the `with` block fails."""
         named, before = self.named, (self.state, copy(self.lead), copy(self.monitor))
         try:
             yield
@@ -338,29 +338,29 @@ class Worker:
             raise
 
     def note_change(self, change: Change) -> None:
-        """Keeps a change by the program, which the next round reports to the other workers."""
+        """Records a change by the script, which the next round reports to the other workers."""
         self.change = change
         self.writes.frozen.note_trained()
         self._keep_start(change)
 
     def _keep_start(self, change: Change) -> None:
-        """Records loaded tensors, and tensors that begin to train, in the agreed `copies`."""
+        """Records loaded tensors, and tensors that begin to train, in `copies`."""
         stay = () if change.loaded and not self.ahead else {id(p) for _, p in self.named}
         self.copies.keep([p for _, p in change.named if id(p) not in stay])
 
     def note_replaced(self) -> None:
-        """Notes that the program has replaced the whole model, and trains on from there."""
+        """Handles a script that has replaced all weights, and continues training from them."""
         if (residual := self.state.exchange_state.get("residual")) is not None:
-            # What was not sent yet belongs to the old weights.
+            # The unsent updates belong to the old weights.
             residual.zero_()
         self.lead.leave_out([p for _, p in self.named])
 
     def forget_change(self) -> None:
-        """Treats what the program has written as part of the local update."""
+        """Drops the recorded change, so the script's writes count as part of the local update."""
         self.change = None
 
     def take_change(self, change: Change) -> None:
-        """Makes the rounds continue with the tensors that the program trains now."""
+        """Makes the rounds continue with the tensors that the script now trains."""
         state = self.placement.narrowed(carried(self.state, self.named, change))
         self.writes.frozen.note_trained()
         if change is not self.change:
@@ -372,11 +372,11 @@ class Worker:
         if change.loaded:
             self.shared.loaded()
         if self.summary is not None:
-            # It compares the model with its start, which may have held other tensors.
+            # The summary compares the model with its start, which may have had other tensors.
             self.summary.forget_start()
 
     def start_again(self) -> None:
-        """Starts at round 0 from the model's present parameters, frozen tensors and buffers."""
+        """Restarts at round 0 from the model's current parameters, frozen tensors and buffers."""
         self.sums = summed(self.frozen)
         self.shared.begin()
         self.restart(flat.read(self.params, out=self.state.anchor))
@@ -412,7 +412,7 @@ class Worker:
     def moving(self, named: Named | None = None) -> AbstractContextManager[None]:
         """Returns a context in which rounds write to these parameters, by default to all.
 
-        The weights that the inner optimizer keeps move with them.
+        The inner optimizer's own weights are changed by the same amount.
         """
         self.writes.edits.ignores_next = True
         return self.inner_watch.moving(self.named if named is None else named)
@@ -453,7 +453,7 @@ class Worker:
         return [None] * len(self.named) if held is None else flat.pieces(held, self.params)
 
     def write_agreed(self) -> None:
-        """Writes the agreed model into the parameters and shared buffers, without a message."""
+        """Writes the global model into the parameters and shared buffers, without communicating."""
         flat.write(self.agreed, self.params)
         self.shared.write(self.shared.agreed)
         self.copies.write(self.moved)
@@ -480,11 +480,11 @@ class Worker:
         return sum(n * local(p).element_size() for p, n in each), sum(gradient)
 
     def compare_with_half_precision(self) -> None:
-        """Notes that DDP would send this model's gradients in 16 bits."""
+        """Records that the DDP baseline would send this model's gradients in 16 bits."""
         self._widest = 2
 
     def state_of(self, model: nn.Module) -> dict[str, Any]:
-        """Returns a model's state as this worker holds it, with its local steps."""
+        """Returns a model's state dict with this worker's own weights, including local steps."""
         exported, self.reads_own = self.unsent.exported, True
         try:
             return model.state_dict()
@@ -492,24 +492,24 @@ class Worker:
             self.unsent.exported, self.reads_own = exported, False
 
     def detach(self) -> None:
-        """Makes `state_dict` of the model return what the model holds, since no round follows."""
+        """Makes the model's `state_dict` return its actual weights, since no round follows."""
         self.reads_own = True
 
     @property
     def may_overlap(self) -> bool:
-        """Whether a round may run in a second thread, which can abort a process that uses MPS."""
+        """Whether a round may run in a second thread. With MPS, that can abort the process."""
         return all(p.device.type != "mps" for _, p in self.named)
 
     # The default method.
 
     @property
     def shapes_updates(self) -> bool:
-        """Whether the default method changes its updates; a single worker's go as they are."""
+        """Whether the default method modifies updates. A single worker's are sent unchanged."""
         return isinstance(self.settings.outer, Evened) and self.present > 1
 
     @property
     def method(self) -> Method:
-        """The default method for its model, optimizer and group; only with `Evened`."""
+        """The default method for this model, optimizer and group; only valid with `Evened`."""
         outer = self.settings.outer
         assert isinstance(outer, Evened)
         inner = self.inner_watch.behaviour
@@ -526,27 +526,27 @@ class Worker:
         )
 
     def uses(self, part: MethodPart) -> bool:
-        """Returns whether it runs the default method, with this part on."""
+        """Returns whether the worker runs the default method, with this part enabled."""
         outer = self.settings.outer
         return isinstance(outer, Evened) and part not in outer.without
 
     @property
     def may_correct(self) -> bool:
-        """Whether its settings allow a correction for unlike data."""
+        """Whether the settings allow drift correction for non-IID data."""
         # A bound promises that no worker moves the others further than its update does.
         bounded = getattr(self.settings.exchange, "bound", None) is not None
         return self.members.has_peers and self.uses("drift_correction") and not bounded
 
     @property
     def compares_updates(self) -> bool:
-        """Whether it looks for unlike data in the updates that a round brings."""
+        """Whether the worker checks each round's updates for signs of non-IID data."""
         looks = self.members.has_peers and self.uses("drift_correction")
         in_step = self.is_synchronous or not self.members.fixed
         return looks and in_step and not self.sends_gradients
 
     @property
     def gathers(self) -> bool:
-        """Whether it receives each worker's whole update, in a process group or over a bucket."""
+        """Whether this worker receives every worker's whole update, directly or via a store."""
         exchange = self.settings.exchange
         if isinstance(exchange, Auto):
             exchange = exchange.choose(self.settings.compressor, self.members.N)[0]
@@ -560,7 +560,7 @@ class Worker:
 
     @property
     def announces_unlike_data(self) -> bool:
-        """Whether it has found that the workers' data differ, and must tell the others."""
+        """Whether this worker has detected non-IID data, and must tell the others."""
         return self.monitor.comparison.found
 
     def with_correction(
@@ -588,17 +588,17 @@ class Worker:
         if self.uses("sparse_momentum"):
             advance_momentum(self.inner, self.present)
 
-    # The state of its rounds.
+    # The round state.
 
     def stepped(self) -> None:
-        """Notes a local step, which no round has sent yet."""
+        """Records a local step, which no round has sent yet."""
         self.ahead = True
         self.placement.budget.step_ends()
         if self.members.is_first and self.members.has_peers:
             self.unsent.stepped()
 
     def all_sent(self) -> None:
-        """Notes that no local steps are left for a round to send."""
+        """Records that no local steps are left for a round to send."""
         self.ahead = False
         self.lead.shares.clear()
         self.inner_watch.decayed.clear()
@@ -609,19 +609,19 @@ class Worker:
         self.refused = self.refused + 1 if refused else 0
 
     def store(self, state: RoundState, lr: float | None = None, ahead: bool | None = None) -> None:
-        """Sets the state of its rounds, and leaves the model alone.
+        """Sets the round state, without writing to the model.
 
         Args:
             state: the new state.
-            lr: the learning rate when the last round began; None keeps it.
-            ahead: whether the model holds local steps; None keeps that.
+            lr: the learning rate when the last round began; None keeps the current value.
+            ahead: whether the model holds local steps; None keeps the current value.
         """
         self.state = self.placement.narrowed(state)
         self.lr = self.lr if lr is None else lr
         self.ahead = self.ahead if ahead is None else ahead
 
     def move(self, device: torch.device, narrow: bool) -> None:
-        """Moves the state of its rounds to a device; `narrow` casts the residual to bfloat16."""
+        """Moves the round state to a device; `narrow` casts the residual to bfloat16."""
         with self.lock:
             self.state = self.placement.move(self.state, device, narrow)
             if self.change is not None:
@@ -646,21 +646,21 @@ class Worker:
 
     @property
     def agreed(self) -> Tensor:
-        """This rank's part of the agreed model, (d,) float32: a master's own, else the anchor."""
+        """This rank's part of the global model, (d,) float32: a master's model, or the anchor."""
         change = self.change
         if change is not None and change.loaded and change.names == self.spans.names:
-            # The program has loaded weights, from which the next round continues.
+            # The script has loaded weights, from which the next round continues.
             return change.start
         return self.settings.exchange.agreed(self.state.anchor, self.state.exchange_state)
 
     @property
     def residual(self) -> Tensor | None:
-        """What this worker has not sent yet, (d,) float32, or None where feedback is off."""
+        """This worker's unsent updates, (d,) float32; None without error feedback."""
         held = self.state.exchange_state.get("residual")
         return None if held is None else held.float()
 
     def books(self) -> dict[str, Tensor]:
-        """Returns this worker's books so far; see `Ledger`.
+        """Returns the totals in this worker's ledger so far; see `Ledger`.
 
         Raises:
             ConfigError: this worker has no ledger.
@@ -671,7 +671,7 @@ class Worker:
         return self.settings.ledger.closed(exchange, held, self.members.N)
 
     def key(self, round: int | None = None, rank: int | None = None) -> Key:
-        """Returns the key of this worker's RNG in a round; by default the next, at its own rank."""
+        """Returns the RNG key of a round and rank; by default the next round and this worker."""
         round = self.round if round is None else round
         rank = self.members.rank if rank is None else rank
         return Key(self.settings.seed, round, rank, shard=self.site.rank)
@@ -682,8 +682,8 @@ class Worker:
         """Returns the context of the next round.
 
         Args:
-            part: the fragment that it moves; None for the whole model.
-            called: whether `sync()` started it, and not the H-th local step.
+            part: the fragment that the round exchanges; None for the whole model.
+            called: whether `sync()` started the round, rather than the H-th local step.
             place: this worker's rank in that round; None for its usual one.
         """
         settings, (rank, N, run) = self.settings, place or self.members.place

@@ -1,8 +1,8 @@
-"""How a program changes its model during a run.
+"""Detects how a script changes its model during a run.
 
-A program may load weights after `LocalSGD` was made, freeze a layer, unfreeze another, or give the
-inner optimizer more parameters. `TrackedModel` looks for that before each local step. The worker's
-group decides what follows; see `Group.model_changed`.
+A script may load weights after `LocalSGD` was created, freeze a layer, unfreeze another, or give
+the inner optimizer more parameters. `TrackedModel` checks for that before each local step. The
+worker's group decides how to respond; see `Group.model_changed`.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from thinwire.local_steps.worker.site import Named, Site, local
 
 ALONE = Site()
 Edited = Mapping[int, Tensor | None]
-"""By a tensor's identity, its agreed copy; None unless several ranks of a site hold it whole."""
+"""Maps `id(tensor)` to its global copy, or to None unless it is replicated within a site."""
 
 
 @dataclass(frozen=True, eq=False)
 class Change:
-    """The tensors from which rounds continue after a program's change of the model.
+    """The tensors from which rounds continue after a script has changed the model.
 
     Args:
         named: the tensors that train now, by name.
         start: (d,) float32, their values when the local steps began.
-        loaded: the names of tensors whose values differ from what the last round left.
-        site: this rank's site; `start` holds only the entries that this rank exchanges.
+        loaded: the names of the tensors whose values differ from the last round's result.
+        site: this rank's site; `start` holds only the elements that this rank exchanges.
         unseen: whether torch's version counters have missed all writes, as they do with `.data`.
     """
 
@@ -63,7 +63,7 @@ class Change:
         return [(name, p) for name, p in old if id(p) not in stay]
 
     def described(self, old: Sequence[str]) -> str:
-        """Returns in words what has changed, compared with the old names."""
+        """Describes the change in words, relative to the old tensor names."""
         added = [name for name in self.names if name not in old]
         left = [name for name in old if name not in self.names]
         kinds = ((self.loaded, "was written to"), (added, "began to train"), (left, "was frozen"))
@@ -71,7 +71,7 @@ class Change:
         return " and ".join(info) or "nothing has changed"
 
     def to_json(self, old: Named) -> dict[str, Any]:
-        """Returns what `compare_changes` needs from this rank."""
+        """Returns this rank's description of the change, for `compare_changes`."""
         left, site = self.left(old), self.site
         return {
             "tensors": described(self.named, "parameter", site),
@@ -85,13 +85,13 @@ class TrackedModel:
     """Finds out whether a model is still as the last round left it.
 
     Args:
-        given: the model or the parameters that `LocalSGD` was given.
+        given: the model or the parameters that were passed to `LocalSGD`.
         inner: the inner optimizer.
         site: this rank's site, in which it exchanges a part of each tensor.
 
     Attributes:
-        named: the tensors that the rounds move, by name, as agreed between all ranks.
-        on_written: functions that are called after rounds have written to them.
+        named: the tensors that rounds update, by name, as agreed between all ranks.
+        on_written: functions that are called after a round has written to these tensors.
     """
 
     def __init__(self, given: Given, inner: torch.optim.Optimizer, site: Site = ALONE) -> None:
@@ -106,7 +106,7 @@ class TrackedModel:
         self.on_written: list[Callable[[], None]] = []
 
     def take(self, named: Named) -> None:
-        """Sets the tensors that the rounds move from now on."""
+        """Sets the tensors that rounds update from now on."""
         self.named, self._stepped, self._written = named, [], []
 
     def look_again(self) -> None:
@@ -114,16 +114,16 @@ class TrackedModel:
         self.take(self.named)
 
     def written(self) -> None:
-        """Notes that the tensors hold a round's result, so that later writes count as changes."""
+        """Records that the tensors hold a round's result, so later writes count as changes."""
         for module in self._gathers:
-            # The weights it had gathered for an evaluation are older than this.
+            # The weights that the module had gathered for an evaluation are now stale.
             module.reshard()
         for call in self.on_written:
             call()
         self._written = self._stamps()
 
     def learned(self) -> None:
-        """Notes that local steps have written to the tensors, which is no change by the program."""
+        """Records that local steps wrote to the tensors, which is not a change by the script."""
         self.fresh = False
         self.written()
 
@@ -134,14 +134,14 @@ class TrackedModel:
         before: Change | None,
         edited: Edited,
     ) -> Change | None:
-        """Returns what the program has changed since the last look, combined with `before`.
+        """Returns the script's change since the last call, merged with `before`; None if none.
 
         Args:
             anchor: (d,) float32, the result of the last round.
             between_rounds: whether no local step was taken since the round. Only then must the
-                model still equal the anchor: what a program writes later counts as learned, such as
-                weights that it clips after each step.
-            before: the change that an earlier look before the same round has found.
+                model still equal the anchor. Later writes by the script count as part of the local
+                update, such as clipping the weights after each step.
+            before: the change that an earlier call found before the same round.
             edited: tensors to compare even if torch has counted no write.
         """
         change, stepped = before, self._trainable()
@@ -165,14 +165,14 @@ class TrackedModel:
     def _note_switches(self, trained: set[int]) -> None:
         """Keeps exchanging a tensor that was frozen and unfrozen within one round.
 
-        If adapters take turns, the one that is frozen at the round holds local steps, too.
+        If adapters are trained in turn, the one that is frozen at the round holds local steps, too.
         """
         switched, self._trained = trained ^ self._trained, trained
         self._in_turns |= switched & self._switched
         self._switched |= switched
 
     def change_to(self, names: Sequence[str], device: torch.device) -> Change:
-        """Returns the change after which the rounds move the named tensors, as they are now.
+        """Returns a change after which rounds update the named tensors, from their current values.
 
         Raises:
             ConfigError: the model has no such tensor.
@@ -192,7 +192,7 @@ class TrackedModel:
         """Maps each tensor that differs from the anchor to whether torch has counted the write."""
         stamps = self._stamps()
         # Before the first step each value is compared: many ways to load weights, such as
-        # `p.data.copy_`, do not raise the version counter.
+        # `p.data.copy_`, do not bump the version counter.
         touched = {
             t: seen
             for t, stamp in enumerate(stamps)
@@ -208,7 +208,7 @@ class TrackedModel:
             name, tensor = self.named[t]
             piece = self._site.piece(tensor)
             held = anchor[starts[t] : starts[t + 1]].view(piece.shape)
-            # Also the other ranks' rows: a site's ranks drift apart unless all find the write.
+            # Compare other ranks' rows too: a site's ranks diverge unless all detect the write.
             whole = edited.get(id(tensor))
             is_whole_equal = whole is None or piecewise.equal(whole, local(tensor))
             if not (is_whole_equal and piecewise.equal(held, piece)):
@@ -216,7 +216,7 @@ class TrackedModel:
         return loaded
 
     def _stamps(self) -> list[tuple[int, int, int]]:
-        # For a sharded tensor both versions count: a write to the whole tensor does not raise the
+        # For a sharded tensor both versions count: a write to the whole tensor does not bump the
         # version of this rank's shard.
         both = ((p, local(p)) for _, p in self.named)
         return [(version_of(p), version_of(held), held.data_ptr()) for p, held in both]
@@ -227,10 +227,12 @@ class TrackedModel:
 
 
 def compare_changes(infos: list[Info]) -> Info:
-    """Returns the verdict: an "error" if a rank differs from rank 0, "apart" if frozen tensors do.
+    """Compares the ranks' changes, and returns the decision.
+
+    It has an "error" if a rank differs from rank 0, and "apart" if newly frozen tensors differ.
 
     Args:
-        infos: what `Change.to_json` returned on each rank, in rank order.
+        infos: the result of `Change.to_json` on each rank, in rank order.
     """
     root = infos[0]
     error = None
@@ -243,7 +245,7 @@ def compare_changes(infos: list[Info]) -> Info:
                 "two rounds. Methods that write by each rank's own state, such as the pruning of "
                 "AdaLoRA, do not work with local steps"
             )
-    # A script for DDP cannot be told to load alike, and would train on.
+    # A script written for DDP cannot be expected to load equal weights, and DDP would continue.
     same_tensors = all(info.get("tensors") == root["tensors"] for info in infos)
     large = sorted({t for info in infos for t in info.get("large", ())})
     more: Info = {"large": large} if large else {}
@@ -274,10 +276,10 @@ def _more(names: Sequence[str]) -> str:
 
 
 def _start_values(old: Change, named: Named, began: dict[int, Tensor]) -> Tensor:
-    """Returns these tensors' values before the local steps; for new ones, their present values.
+    """Returns these tensors' values before the local steps; for new ones, their current values.
 
     Args:
-        old: the tensors until now, with their starts.
+        old: the tensors so far, with their start values.
         named: the tensors from now on.
         began: the last round's result by tensor, for one that was frozen since and trains again.
     """
@@ -290,8 +292,8 @@ def _start_values(old: Change, named: Named, began: dict[int, Tensor]) -> Tensor
 
 
 def split(vector: Tensor, named: Named, site: Site = ALONE) -> dict[int, Tensor]:
-    """Returns the pieces of a flat vector by the identity of their tensors."""
-    # Not by name: a program may pass the parameters of two models, each with a "weight".
+    """Splits a flat vector into one piece per tensor, keyed by `id(tensor)`."""
+    # Not by name: a script may pass the parameters of two models, each with a "weight".
     pieces = torch.split(vector, list(site.spans(named).sizes))
     return {id(p): piece for (_, p), piece in zip(named, pieces, strict=True)}
 
@@ -300,9 +302,9 @@ def carried(state: RoundState, old: Named, change: Change) -> RoundState:
     """Returns a round's state for changed tensors: old ones keep their values, new ones get zeros.
 
     Args:
-        state: over the old tensors.
+        state: the round state for the old tensors.
         old: the tensors that the state covers, by name.
-        change: the tensors from now on, and their first values.
+        change: the tensors from now on, and their start values.
     """
     d = len(state.anchor)
 

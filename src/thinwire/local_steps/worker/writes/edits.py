@@ -1,10 +1,10 @@
-"""What a program writes into its model between two steps, and trains on with.
+"""Tracks the writes that a script makes to its model between two steps, and keeps training with.
 
-The optimizer has not learned such a write, so a round must neither even it out nor lengthen it:
+Such a write is no optimizer update, so a round must neither orthogonalize it nor scale it up:
 
-    any write                        the tensor's next update is sent unchanged
-    a large write that is new        the workers take the tensor's exact mean, uncompressed
-    one after each step, as a mask   the write that follows a round goes into the agreed model
+    any write                          the tensor's next update is sent unchanged
+    a large write that is new          the workers take the tensor's exact mean, uncompressed
+    a write after each step (a mask)   the write that follows a round goes into the global model
 
 The last two need workers that end each round together; see `follow_changes`.
 """
@@ -22,13 +22,13 @@ from thinwire.local_steps.worker.site import Named
 from thinwire.local_steps.worker.writes.samples import USUAL, Samples, comparable
 
 LARGE = 0.05
-"""A write is large if it moves the entries by this fraction of their size."""
+"""A write is large if it changes the elements by more than this fraction of their magnitude."""
 EDITS = "edits"
-"""The key of its state in a `state_dict`."""
+"""The key of the `Edits` state in a `state_dict`."""
 
 
 class Edits:
-    """Collects the sizes of writes without a wait for the device; a round reads them.
+    """Collects the sizes of writes without synchronizing with the device; a round reads them.
 
     Attributes:
         last: maps `id(tensor)` to the largest write before its last round, relative to the tensor's
@@ -44,18 +44,18 @@ class Edits:
         self.alike, self.ignores_next = True, False
 
     def add(self, before: Samples, after: Samples) -> None:
-        """Notes what was written between the end of a step and the start of the next."""
+        """Records the writes between the end of a step and the start of the next."""
         for old, new in () if self.ignores_next or before is after else comparable(before, after):
             if old.rms is None or new.rms is None:
                 continue
             if new.rms.is_cpu and old.rms.equal(new.rms) and old.entries.equal(new.entries):
-                continue  # As in nearly every step. On a GPU, to find that out would be a wait.
+                continue  # The usual case. On a GPU, this check would synchronize.
             size, moved = torch.maximum(old.rms, new.rms), (new.entries - old.entries).abs().float()
-            # A program that adds something and takes it away again, as SAM does, changes last bits.
+            # A script that adds a value and subtracts it again, as SAM does, changes the last bits.
             noise = (
                 2 * torch.finfo(new.entries.dtype).eps * new.entries.abs() + 1e-6 * size[:, None]
             )
-            # The third largest of 16 entries: a write to a few rows suits a compressed update.
+            # The third largest of 16 elements: a write to a few rows suits a compressed update.
             apart = (moved - noise).clamp_(min=0).topk(3).values
             changed = apart[:, 0] + ((new.rms - old.rms).abs() - 4e-7 * size).clamp_(min=0)
             sizes = (torch.maximum(apart[:, 2], 1e-6 * changed) / size).nan_to_num_(0.0, 0.0)
@@ -87,14 +87,14 @@ class Edits:
         return written, large, again
 
     def state_dict(self, named: Named) -> dict[str, Any]:
-        """Returns its entry of a worker's state; none if the program has not written."""
+        """Returns the write sizes for a worker's state; empty if the script has not written."""
         if not (self._read() or self.last):
             return {}
         sizes = [[each.get(id(p), 0.0) for _, p in named] for each in (self._sizes, self.last)]
         return {EDITS: {"sizes": sizes, "alike": self.alike}}
 
     def load_state_dict(self, saved: Mapping[str, Any], named: Named) -> None:
-        """Restores it from a worker's state."""
+        """Restores the write sizes from a worker's state."""
         state = saved.get(EDITS, {"sizes": [[], []], "alike": True})
         self._sizes, self.last = (
             {id(p): size for (_, p), size in zip(named, sizes, strict=False) if size}

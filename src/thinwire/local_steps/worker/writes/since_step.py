@@ -1,4 +1,4 @@
-"""What the program has done to its model since the last step; see runtime/agreed_model.py."""
+"""Tracks the script's use of its model since the last step; see runtime/agreed_model.py."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from thinwire.local_steps.worker.writes.watch import WriteWatch
 
 
 class WatchedWorker(Protocol):
-    """What `SinceStep` reads of a `Worker`, which imports this folder."""
+    """The attributes that `SinceStep` reads from a `Worker`, whose module imports this package."""
 
     members: Membership
     settings: Settings
@@ -30,20 +30,20 @@ class WatchedWorker(Protocol):
 
 
 class SinceStep:
-    """A worker's tensors, and what the program has done with them since the last step or round.
+    """A worker's tensors, and the script's reads and writes of them since the last step or round.
 
     Args:
         worker: holds the tensors.
         module: their module, if `LocalSGD` was given one.
 
     Attributes:
-        writes: finds values that the program has written.
+        writes: detects values that the script has written.
         versions_at_step: `versions` after the last step; None before the first.
-        read: whether the program has read a `state_dict`; `since_read` finds writes after that.
-        was_loaded: whether it has loaded a state into the model.
-        scored_own: whether it has run the model without gradients, on this worker's own weights,
-            although it does not know of `agreed_model()`.
-        warned: the warnings that were given in this run.
+        read: whether the script has read a `state_dict`; `since_read` detects writes after that.
+        was_loaded: whether the script has loaded a state dict into the model.
+        scored_own: whether the script has run the model without gradients on this worker's own
+            weights, although it does not know of `agreed_model()`.
+        warned: the warnings that were issued in this run.
     """
 
     def __init__(self, worker: WatchedWorker, module: nn.Module | None) -> None:
@@ -56,7 +56,7 @@ class SinceStep:
         self._laid_out: tuple[Named, dict[int, slice]] = ([], {})
 
     def stepped(self, watched: bool) -> None:
-        """Starts anew after a step or a round; notes the values only if writes are `watched`."""
+        """Resets the tracking after a step or round; samples the values only if `watched`."""
         self.versions_at_step = self.versions()
         self.read = self.was_loaded = self.scored_own = self._looked = False
         self._worker.writes.edits.ignores_next = False
@@ -70,19 +70,19 @@ class SinceStep:
             warn(name, text)
 
     def written(self) -> set[int]:
-        """Returns the identities of the parameters that the program has given other values.
+        """Returns the ids of the parameters whose values the script has changed.
 
         Inside `shown` these are the writes since the block began, else those since the last step.
         """
         return self.writes.found(self._worker.named)
 
     def holds_other_weights(self) -> bool:
-        """Returns whether the program has put a whole other model into the parameters."""
+        """Returns whether the script has overwritten all parameters."""
         return len(self.written()) == len(self._worker.named)
 
     @property
     def program_wrote(self) -> bool:
-        """Whether the program has written to the parameters since the last step or round."""
+        """Whether the script has written to the parameters since the last step or round."""
         if self.versions_at_step is None:
             return False
         return self.versions_at_step != self.versions() or self.holds_other_weights()
@@ -92,7 +92,7 @@ class SinceStep:
 
         Writes of the size of a few steps, as Lookahead makes them, are part of a local update.
         """
-        # Once for a step, since on a device it is a wait.
+        # Check only once per step, since on a GPU it synchronizes.
         looked, self._looked = self._looked, True
         named = self._worker.named
         if looked or len(self.writes.found(named, sparse_too=False)) < len(named):
@@ -109,11 +109,11 @@ class SinceStep:
         return [*(local(p) for _, p in worker.named), *map(local, worker.shared.whole)]
 
     def identities(self) -> list[int]:
-        """Returns the identities by which the model knows the tensors of `tensors`."""
+        """Returns the ids of the model's own tensors, in the order of `tensors`."""
         return [*(id(p) for _, p in self._worker.named), *map(id, self._worker.shared.whole)]
 
     def versions(self) -> int:
-        """Returns the sum of the counters that torch raises with each write to a parameter."""
+        """Returns the sum of the parameters' version counters, which torch bumps on each write."""
         return sum(versions_of([p for _, p in self._worker.named]))
 
     @property

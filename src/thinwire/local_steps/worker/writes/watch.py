@@ -1,4 +1,4 @@
-"""`WriteWatch`: when a worker looks for the program's writes, and which ones it refuses or logs."""
+"""`WriteWatch`: when a worker checks for the script's writes, and which it rejects or logs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NO_SURE_STEP = ". To write right after a round, give a number for H, such as `th
 
 
 class WriteWatch:
-    """Checks what the program writes into one worker's model.
+    """Checks the script's writes to one worker's model.
 
     Args:
         given: the model or its parameters.
@@ -30,7 +30,7 @@ class WriteWatch:
 
     Attributes:
         edits: the writes to trained weights between steps.
-        frozen: finds writes to the weights that no round moves.
+        frozen: detects writes to the weights that no round updates.
     """
 
     def __init__(self, given: Given, inner: torch.optim.Optimizer) -> None:
@@ -44,7 +44,7 @@ class WriteWatch:
         self.frozen = FrozenWatch(frozen, self._inner)
 
     def state_loaded(self) -> None:
-        """Notes that the program has loaded a checkpoint, which may have other frozen weights."""
+        """Records that the script has loaded a checkpoint, which may have other frozen weights."""
         self._just_loaded = True
 
     def find_change(
@@ -55,14 +55,14 @@ class WriteWatch:
         before: Change | None,
         edited: Edited,
     ) -> Change | None:
-        """Returns what the program has loaded, frozen or added since the last round.
+        """Returns the tensors that the script has loaded, frozen or added since the last round.
 
         Args:
             settings: the worker's settings.
-            state: the state of its rounds.
+            state: the worker's round state.
             ahead: whether the model holds local steps.
             before: the change that an earlier call has found since that round.
-            edited: tensors to compare in any case, since the program has edited them before. Torch
+            edited: tensors to compare in any case, since the script has edited them before. Torch
                 does not count a write through `.data`.
 
         Raises:
@@ -81,11 +81,11 @@ class WriteWatch:
         Args:
             settings: the worker's settings; `Watch.frozen` chooses an error, a warning or neither.
             round: the worker's round, for the error.
-            agreed: whether the model has held the agreed weights since the last call. What a
-                program computes from them is equal on all workers.
+            agreed: whether the model has held the global weights since the last call. Any value
+                that a script computes from them is equal on all workers.
 
         Raises:
-            ConfigError: the program has given this worker frozen weights of its own.
+            ConfigError: the script has given this worker frozen weights of its own.
         """
         members = self._members
         if not self.frozen or settings.watch.frozen == "ignore" or self._warned_of_frozen:
@@ -120,11 +120,11 @@ class WriteWatch:
             )
 
     def follows_edits(self, settings: Settings) -> bool:
-        """Returns whether rounds must tell the program's writes from what steps have learned."""
+        """Returns whether rounds must distinguish the script's writes from optimizer updates."""
         return self._members.has_peers and (isinstance(settings.outer, Evened) or self._is_part)
 
     def agrees_on_edits(self, settings: Settings) -> bool:
-        """Returns whether all workers can put a write into the agreed model together."""
+        """Returns whether all workers can apply a write to the global model together."""
         return self._members.fixed and settings.in_step and settings.ledger is None
 
     def expects_edits(self, settings: Settings) -> bool:
@@ -132,7 +132,7 @@ class WriteWatch:
         return bool(self.edits.last) and self.edits.alike and self.agrees_on_edits(settings)
 
     def log_edits(self) -> None:
-        """Logs once that the program writes to the model in every round."""
+        """Logs once that the script writes to the model in every round."""
         if self._members.is_first and not self._logged_edits:
             self._logged_edits = True
             names = [unwrapped_name(n) for n, p in self._tracked.named if id(p) in self.edits.last]
