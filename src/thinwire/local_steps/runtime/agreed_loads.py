@@ -1,7 +1,8 @@
-"""Keeps a worker's own local steps through checkpoints; see agreed_model.py.
+"""Preserves a worker's local steps across checkpoints; see agreed_model.py.
 
-They are saved in its own state (`LocalSGD.state_dict`). A trainer loads one model and one optimizer
-for all ranks, before that state or after it; `Loads` then puts back what belongs to this worker.
+The local steps are saved in the worker's own state (`LocalSGD.state_dict`). A trainer loads one
+model and one optimizer for all ranks, before or after that state. `Loads` then restores this
+worker's own values.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from thinwire.local_steps.worker.site import Named, local
 from thinwire.local_steps.worker.writes import SinceStep
 
 LEARNED = "learned"
-"""The key in a worker's state that holds what its model has learned since the last round."""
+"""The key in a worker's state that holds its model's local progress since the last round."""
 LOST_STEPS = (
     "the program has changed the weights in place, and then loaded what state_dict() had returned. "
     "Between two rounds that is the global model, so this rank's steps since the last round are "
@@ -40,13 +41,13 @@ LOST_STEPS = (
 class Own:
     """This worker's own tensors and optimizer state, while a checkpoint for all ranks is loaded.
 
-    They are kept until its next local step.
+    They are kept until the worker's next local step.
 
     Args:
-        inner: the state of its inner optimizer, if it was loaded from a checkpoint.
-        held: its own value of each tensor, by the tensor's identity.
-        went_back: whether the program has loaded an earlier model of this run to end with it, for
-            all that is known: not to resume, and not to undo a swap.
+        inner: the inner optimizer's state, if it was loaded from a checkpoint.
+        held: the worker's own value of each tensor, by `id(tensor)`.
+        went_back: whether the script appears to have loaded an earlier model of this run as its
+            final model, rather than to resume or to undo a swap.
     """
 
     inner: dict[str, Any] | None = None
@@ -55,7 +56,7 @@ class Own:
 
 
 class Loads:
-    """Saves what a worker has learned since the last round, and restores it after a load."""
+    """Saves a worker's local progress since the last round, and restores it after a load."""
 
     def __init__(self, runner: RoundRunner, model: SinceStep, block: Block, reads: Reads) -> None:
         self._runner, self._worker = runner, runner.worker
@@ -64,11 +65,11 @@ class Loads:
         self._own_is_lost = False
 
     def stepped(self) -> None:
-        """Notes a step or a round: weights loaded later are the program's own choice."""
+        """Records a step or a round: weights that are loaded later are the script's own choice."""
         self._own, self._own_is_lost = None, False
 
     def learned(self, copies: bool = True) -> dict[str, Any]:
-        """Returns what this worker's model holds apart from the agreed one, for its own state.
+        """Returns the worker's tensors that differ from the global model, for its own state.
 
         Args:
             copies: False returns the model's own tensors, which its next step overwrites.
@@ -78,7 +79,7 @@ class Loads:
             # Workers that do not wait for this one will have continued by the time it returns.
             return {}
         if not worker.has_others and not worker.ahead:
-            # A single worker saves only its local steps, which agreed_model() hides; it has none.
+            # A single worker saves only local steps, which agreed_model() hides, and it has none.
             return {}
         tensors = self._block.aside.own if self._block.aside else self._model.tensors()
         held, shared = tensors[: len(worker.named)], tensors[len(worker.named) :]
@@ -101,15 +102,15 @@ class Loads:
         return {LEARNED: {**taken, **names}}
 
     def restore(self, state: dict[str, Any], own: bool = True) -> None:
-        """Restores in the model what this worker had learned when it saved this state.
+        """Restores the local progress that this worker had when it saved `state`.
 
         Args:
             state: a `state_dict` that the runner has loaded.
-            own: False if another rank has saved it.
+            own: False if another rank has saved the state.
         """
         self._block.aside = None
         self._own = Own(state["inner"], went_back=self._model.versions_at_step is not None)
-        # Until the ranks compare what they have loaded, the other ranks' rows are the model's.
+        # Until the ranks compare their loaded states, the other ranks' rows come from the model.
         self._worker.copies.keep(self._worker.moved)
         self._restore_learned(state.get(LEARNED) if own else None)
         self._model.writes.note(self._worker.named)
@@ -133,14 +134,15 @@ class Loads:
         self._own.held = {id(tensor): value for tensor, value in pairs}
         self._put_back([tensor for tensor, _ in pairs])
         if learned["parameters"]:
-            # The model is as the last step left it, so what comes next is the program's write.
+            # The model is as the last step left it, so the next change is a write by the script.
             worker.writes.edits.ignores_next = False
 
     def ends_written(self) -> bool:
-        """Returns whether training ends with weights that the program has put into the model.
+        """Returns whether training ends with weights that the script has put into the model.
 
-        If it has loaded a checkpoint of this run, the model holds this worker's local steps of
-        then, for training to continue. They are taken out again: the checkpoint's model is agreed.
+        If the script has loaded a checkpoint of this run, the model also holds this worker's local
+        steps from that time, so that training can continue. This method removes them again, which
+        leaves the checkpoint's global model.
         """
         worker, own = self._worker, self._own
         together = worker.members.resumes_together
@@ -153,10 +155,10 @@ class Loads:
         return True
 
     def model_is_loaded(self, module: nn.Module) -> None:
-        """Keeps a module's tensors between two rounds, before something is loaded into it.
+        """Backs up a module's tensors before a state dict is loaded into it between two rounds.
 
-        Programs load averages to evaluate them, and then load what `state_dict` had returned. If
-        they have not read it since the last step, they go back to an earlier model for good.
+        Scripts load averaged weights to evaluate them, and then reload an earlier `state_dict`. If
+        they have not read one since the last step, they are returning to an earlier model for good.
         """
         self._model.was_loaded = True
         if self._block.aside is not None:
@@ -178,7 +180,7 @@ class Loads:
                     self._own.held[id(p)] = kept(local(p).detach())
 
     def model_loaded(self, module: nn.Module) -> None:
-        """Restores this worker's own tensors, if the agreed ones were loaded over them."""
+        """Restores this worker's own tensors, if the global ones were loaded over them."""
         own = [p for p in own_parameters(module).values() if p is not None]
         moved = [p for p in own if id(p) in self._model.layout] if self._own_is_lost else []
         if moved and self._block.aside is None and self._are_agreed(moved):
@@ -192,17 +194,17 @@ class Loads:
             self._keep_other_rows([*own, *buffers])
         if not self._own.held:
             return
-        # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
+        # Gossip workers share no model, so a checkpoint for all ranks does not hold their models.
         resumed = self._own.inner is not None
         shared = not resumed or self._worker.is_synchronous
         if shared and not self._are_agreed(own if resumed else [*own, *buffers]):
-            # These are other weights, which the program wants to continue from.
+            # These are other weights, from which the script wants to continue.
             self._own.went_back = False
             return
         self._put_back([*own, *buffers])
 
     def _keep_other_rows(self, tensors: Sequence[Tensor]) -> None:
-        """Takes the rows that this rank's loaded state lacks from the model that is loaded now."""
+        """Fills in the rows that this rank's loaded state lacks from the newly loaded model."""
         worker = self._worker
         for tensor in tensors:
             if (whole := worker.copies.of(tensor)) is None:
@@ -213,12 +215,12 @@ class Loads:
                 rows.copy_(worker.agreed[entries].view(rows.shape))
 
     def _are_agreed(self, tensors: Iterable[Tensor]) -> bool:
-        """Returns whether these tensors hold the agreed values, as far as rounds move them."""
+        """Returns whether these tensors hold the global values, ignoring unshared tensors."""
         pairs = ((self._reads.of(tensor), tensor) for tensor in tensors)
         return all(a is None or local(a).equal(local(t).detach().to(a.device)) for a, t in pairs)
 
     def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
-        """Restores this worker's own moments, if another rank's were loaded over them."""
+        """Restores this worker's optimizer state, if another rank's was loaded over it."""
         own, self._own = self._own, None
         if own is None or own.inner is None:
             self._own = own
@@ -227,7 +229,7 @@ class Loads:
             self._own = own
 
     def _put_back_agreed(self, tensors: Iterable[Tensor]) -> None:
-        """Undoes the loading of a checkpoint's model: the group has trained on since."""
+        """Replaces a checkpoint's weights with the global model, since the group has trained on."""
         with torch.no_grad():
             for tensor in tensors:
                 if (agreed := self._reads.of(tensor)) is not None:
@@ -244,7 +246,7 @@ class Loads:
         self._worker.tracked.written()
 
     def _own_buffers(self) -> Named:
-        """Returns the buffers that rounds do not share, with names as without wrappers."""
+        """Returns the buffers that rounds do not share, by their names without wrappers."""
         if self._model.module is None:
             return []
         shared = {id(b) for b in self._worker.shared.tensors}
@@ -253,9 +255,9 @@ class Loads:
 
 
 def same_moment(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Returns whether two optimizer states are of the same step of a run, on whatever ranks.
+    """Returns whether two optimizer states are from the same step of a run, on any ranks.
 
-    Settings and counters are then equal; moments differ between ranks.
+    Their settings and counters are then equal, while their state tensors differ between ranks.
 
     Example:
         >>> groups = {"param_groups": [{"lr": 0.1, "params": [0]}]}

@@ -1,4 +1,4 @@
-"""What the model's `state_dict` returns between two rounds; see agreed_model.py."""
+"""Makes the model's `state_dict` return the global model between rounds; see agreed_model.py."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ HELD = (
     "state_dict() now and then"
 )
 LONG_SAVE = 32
-"""Rounds after which a thread that still holds a state is named."""
+"""The number of rounds after which a thread that still holds a state dict gets a warning."""
 
 
 class Reads:
-    """Hands out copies of the agreed tensors, keeps them up to date, and warns of other uses."""
+    """Hands out copies of the global tensors, keeps them up to date, and warns about misuse."""
 
     def __init__(self, runner: RoundRunner, model: SinceStep, block: Block) -> None:
         self._runner, self._worker, self._model, self._block = runner, runner.worker, model, block
@@ -53,19 +53,19 @@ class Reads:
         self._reads_in_a_row = 0
         self._behind: list[list[Copy]] = []
         self._has_applied = self._named_holder = False
-        # At once: when the step ends, the next late round may already be writing the anchor.
+        # Update at once: when the step ends, the next late round may already be writing the anchor.
         self_ = ref(self)
         runner.on_applied.append(lambda _: None if (me := self_()) is None else me._applied())
 
     def stepped(self, read: bool) -> None:
-        """Notes a step or a round; `read` is whether a state was read since the one before."""
+        """Records a step or round; `read` is whether a state dict was read since the last one."""
         self._reads_in_a_row = (self._reads_in_a_row + 1) * read
         handed, self._handed = self._handed, []
         if any(version_of(alias) != version for alias, version in handed):
             self._model.warn("weights-written", LOST_WRITE, of_all=False)
         applied, self._has_applied = self._has_applied, False
         if not (applied or self._worker.ahead):
-            # The agreed model has changed without a round, as when `finish()` keeps loaded weights.
+            # The global model has changed without a round, as when `finish()` keeps loaded weights.
             self._behind = fall_behind(self._moved)
         if not applied:
             self._update_copies()
@@ -78,7 +78,7 @@ class Reads:
         return [*(p for _, p in self._worker.named), *self._worker.shared.whole]
 
     def _update_copies(self) -> None:
-        """Writes the agreed model into the copies that the program still holds."""
+        """Writes the global model into the copies that the script still holds."""
         if not self._behind:
             return
         states, self._behind = self._behind, []
@@ -100,7 +100,7 @@ class Reads:
 
     @property
     def in_states(self) -> bool:
-        """Whether `state_dict` of the module now returns agreed tensors in place of its own."""
+        """Whether the module's `state_dict` now returns global tensors instead of its own."""
         worker = self._worker
         return not worker.reads_own and worker.has_others and (self._block.is_open or worker.ahead)
 
@@ -114,51 +114,51 @@ class Reads:
         return own_models or (worker.ahead and not self.in_states)
 
     def lacks(self) -> tuple[int, int]:
-        """Returns how many of the last steps `state_dict` now lacks, and the steps of the run."""
+        """Returns how many recent steps `state_dict` now lacks, and the run's total steps."""
         lacks = self.in_states and not self._model.holds_other_weights()
         return min(self._runner.local, self._worker.unsent.steps) * lacks, self._runner.position
 
     def state_is_read(self) -> set[int] | None:
-        """Returns the parameters that `state_dict` returns as they are; None for all tensors."""
+        """Records a read; returns the ids of parameters to return unchanged, or None for all."""
         written = self._model.written()
         if len(written) == len(self._worker.named):
             return None
         self._model.read = True
         self._model.since_read.note(self._worker.named)
         if self._block.aside is not None:
-            # Copies, since the model gets this worker's own tensors back.
+            # Return copies, since the model gets this worker's own tensors back later.
             return set()
         if self._model.scored_own:
             self._model.warn("local-score", OWN_SAVED, of_all=False)
         settings = self._worker.settings
         chooses = settings.stages or (settings.late == "auto" and not settings.timed)
         if self._reads_in_a_row > 1 and chooses:
-            # Each read would wait for a late round, which would cost loss and save no time.
+            # Each read would wait for a late round, which would worsen the loss and save no time.
             self._runner.pacer.overlaps = False
         elif self._reads_in_a_row > 1 and self._runner.is_exchanging:
             self._model.warn("state-dict-reads", NO_OVERLAP, of_all=False)
         return written
 
     def hand_out(self, copied: Tensor) -> None:
-        """Notes a copy that `state_dict` returns, to find out later whether it was written to."""
+        """Tracks a copy that `state_dict` returns, to detect later writes to it."""
         if (
             type(copied) is Tensor
             and not copied.is_inference()
             and LOST_WRITE not in self._model.warned
         ):
-            # This shares the copy's version, and none of its memory.
+            # The alias shares the copy's version counter, but none of its memory.
             alias = copied.detach()
             alias.data = copied.new_empty(0)
             self._handed.append((alias, version_of(alias)))
 
     def buffers(self) -> dict[int, Tensor]:
-        """Returns copies of the shared buffers as all workers agree on them, by their identity."""
+        """Maps the id of each shared buffer to a copy that holds its global values."""
         self._runner.finish_begun()
         self._worker.shared.follow_assigned()
         return self._worker.shared.agreed_copies()
 
     def _values(self, tensor: Tensor, buffers: dict[int, Tensor] | None) -> Tensor | None:
-        """Returns this rank's agreed values of a tensor, not copied; None if no round moves it."""
+        """Returns a view of this rank's global values of a tensor; None if no round updates it."""
         whole, entries = self._worker.copies.of(tensor), self._model.layout.get(id(tensor))
         if whole is not None:
             return whole
@@ -167,17 +167,17 @@ class Reads:
         return (self.buffers() if buffers is None else buffers).get(id(tensor))
 
     def values_of(self, parameter: Tensor) -> Tensor:
-        """Returns this rank's agreed values of a trained parameter, without a copy or a wait."""
+        """Returns this rank's global values of a trained parameter, without a copy or a wait."""
         values = self._values(parameter, {})
         assert values is not None
         return values
 
     def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
-        """Returns a copy of a tensor as all workers agree on it, or None if no round moves it.
+        """Returns a copy of a tensor with its global values, or None if no round updates it.
 
         Args:
             tensor: a parameter or a buffer.
-            buffers: what `buffers` has returned, for a caller that asks for many.
+            buffers: the result of `buffers()`, for a caller that asks for many tensors.
         """
         self._runner.finish_begun()
         if (values := self._values(tensor, buffers)) is None:
@@ -188,7 +188,7 @@ class Reads:
                 return tensor.detach().clone()
             held = torch.empty_like(own)
         except torch.cuda.OutOfMemoryError:
-            # No sooner, since a script may compute with these tensors on its card.
+            # Use the host only as a last resort: a script may compute with these on its GPU.
             if is_sharded(tensor):
                 raise
             self._model.warn("low-resources", NO_ROOM, of_all=False)

@@ -29,16 +29,16 @@ from thinwire.transport.ranks import CommCoroutine
 STATE_PART = 0xFFE1
 """The part number of the message that brings a worker the whole state when it is behind."""
 HISTORY = 1 << 20
-"""The most bytes that the history of a run may have: some ten thousand quorums."""
+"""The maximum size in bytes of a run's history, which is enough for some ten thousand quorums."""
 
 
 @dataclass(frozen=True, eq=False)
 class StateTransfer:
-    """All that a worker that is behind receives.
+    """The state that is sent to a worker that is behind.
 
     Args:
-        history: what the group knows of its rounds, as plain data.
-        anchor: (d,) float32.
+        history: the group's record of its rounds, as plain data.
+        anchor: (d,) float32, the global model.
         outer: the outer step's state.
         buffers: (b,) float32, the model's shared buffers.
     """
@@ -50,30 +50,30 @@ class StateTransfer:
 
     @staticmethod
     def of(worker: Worker, history: Any) -> StateTransfer:
-        """Returns a worker's present state; it shares the worker's tensors."""
+        """Returns a worker's current state, without copying its tensors."""
         state, history = worker.state, {**history, **worker.monitor.to_json()}
         return StateTransfer(history, state.anchor, state.outer, worker.shared.common)
 
     @property
     def max_bytes(self) -> int:
-        """The largest size of its frame, in bytes."""
+        """The maximum size of this state's frame, in bytes."""
         tensors = (self.anchor, *self.outer.values(), self.buffers)
         return HEADER + 8 + HISTORY + sum(t.numel() * t.element_size() for t in tensors)
 
     def pieces(self, run: int, rank: int) -> tuple[Bytes, ...]:
-        """Returns the frame with this state in pieces, which on the host are the state's memory."""
+        """Returns this state's frame in pieces; host tensors are not copied."""
         meta = json.dumps(self.history).encode()
         tensors = (self.anchor, *(self.outer[name] for name in sorted(self.outer)), self.buffers)
         body: list[Bytes] = [len(meta).to_bytes(8, "little"), meta, *map(host.bytes_of, tensors)]
         return header(Kind.VECTOR, Address(run, 0, rank, STATE_PART), tuple(body)), *body
 
     def seal(self, run: int, rank: int) -> bytes:
-        """Returns the frame with this state, sent by that rank in that run."""
+        """Returns this state's frame, as sent by `rank` in the run with fingerprint `run`."""
         host.make_room()
         return b"".join(self.pieces(run, rank))
 
     def unseal(self, frame: Bytes, run: int, rank: int) -> ReceivedState:
-        """Returns the state in a received frame, in the shapes of this one.
+        """Decodes a received frame into a state with the same shapes as this one.
 
         Raises:
             FrameError: the frame is truncated or altered, or holds another model.
@@ -105,8 +105,8 @@ class ReceivedState:
         """Returns `state` with the received anchor and outer state.
 
         Args:
-            state: a worker's own.
-            overwrite: whether to use the memory of its vectors, as rounds in place do.
+            state: the worker's own state.
+            overwrite: whether to reuse the memory of its vectors, as in-place rounds do.
         """
 
         def read(new: Floats | Tensor, old: Tensor) -> Tensor:
@@ -142,13 +142,13 @@ def catch_up(
 
     Args:
         worker: the worker that is behind, or new.
-        round: its round, whose local steps nobody has received; None if it has none.
+        round: the worker's round, whose local steps nobody has received; None if it has none.
         received: the group's state.
-        number: the rounds that this state has done.
+        number: the number of rounds that the received state has completed.
         settle: may correct the residual in place, after the local steps were added to it.
     """
     settings, kept = worker.settings, worker.state.exchange_state.get("residual")
-    # A program that catches Ctrl-C and saves must not find its local steps in the residual, too.
+    # A script that catches Ctrl-C and saves must not find its local steps in the residual, too.
     with uninterrupted(), worker.lock:
         residual = None if kept is None else kept.float()
         if round is not None:
@@ -189,7 +189,7 @@ def apply_own_update(worker: Worker, round: Round, buffers: Tensor) -> CommCorou
 
 
 def _keep_local_steps(worker: Worker, round: Round, residual: Tensor | None) -> None:
-    """Adds what a round would have sent to the residual, in place; without one it is lost."""
+    """Adds a round's update to the residual, in place; without a residual the update is lost."""
     settings, learned = worker.settings, round.learned()
     if settings.ledger is not None:
         settings.ledger.book(fold(settings.exchange, learned[:], worker.state.exchange_state)[1])
@@ -203,8 +203,8 @@ def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> R
     """Returns the group's state, with a saved residual unless a part of it was sent since.
 
     Args:
-        worker: a worker that has joined again, and holds the group's state.
-        saved: the state that it had saved.
+        worker: a worker that has rejoined, and holds the group's state.
+        saved: the state that the worker had saved.
         sent_since: whether the group has received an update of this worker since.
         name: the worker's name, for the log.
     """
@@ -223,7 +223,7 @@ def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> R
 
 
 def booked(worker: Worker, state: RoundState) -> RoundState:
-    """Returns a state that a worker resumes from, after its ledger has noted the residual."""
+    """Records the residual of a resumed state in the worker's ledger, and returns the state."""
     if worker.settings.ledger is not None and "residual" in state.exchange_state:
         worker.settings.ledger.start = host.to_cpu(state.exchange_state["residual"]).double()
     return state

@@ -1,4 +1,4 @@
-"""The clocks of rounds: when one is due with `Timed`, and for how long one has computed."""
+"""Clocks for rounds: when a `Timed` round is due, and how long a round has computed."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ R = TypeVar("R")
 
 
 class RoundClock:
-    """Measures a worker's time since its last round.
+    """Measures the time since a worker's last round.
 
     Args:
-        now: returns seconds. Simulations and tests give their own.
+        now: a clock that returns seconds. Simulations and tests pass their own.
     """
 
     def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
@@ -27,7 +27,7 @@ class RoundClock:
         self.restart()
 
     def restart(self) -> None:
-        """Starts the time until the next round."""
+        """Restarts the timer for the next round."""
         self._began, self._steps, self._next_look = self._now(), 0, 1
 
     def is_over(self, worker: Worker) -> bool:
@@ -50,8 +50,8 @@ class RoundClock:
         left = H.seconds / fragments / max(passed, 1e-9) * self._steps - self._steps
         left = 0 if over else max(1, int(min(left, H.at_most)))
         left = worker.run_coroutine(_left_in_site(worker, left))
-        # The time left is estimated again after half of it: a dozen messages a round, not one a
-        # step.
+        # Estimate the remaining time again after half of it. That takes a dozen messages per round
+        # instead of one per step.
         self._next_look = self._steps + (left + 1) // 2
         return left == 0
 
@@ -63,10 +63,10 @@ def _left_in_site(worker: Worker, left: int) -> CommCoroutine[int]:
 
 
 class Stopwatch:
-    """Adds up the seconds for which it runs, to tell coding from waiting.
+    """Accumulates the seconds for which it runs, to separate compression time from waiting time.
 
     Args:
-        now: returns seconds.
+        now: a clock that returns seconds.
     """
 
     def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
@@ -74,7 +74,7 @@ class Stopwatch:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Runs during a `with` block."""
+        """Times a `with` block."""
         began = self._now()
         try:
             yield
@@ -82,7 +82,7 @@ class Stopwatch:
             self.seconds += self._now() - began
 
     def between_requests(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
-        """Runs a coroutine, and stands still while its requests are carried out."""
+        """Runs and times a coroutine, excluding the time spent on its communication requests."""
         resume: Callable[[Any], Any] = coroutine.send
         answer: Any = None
         try:

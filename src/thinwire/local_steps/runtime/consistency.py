@@ -1,6 +1,6 @@
-"""What all ranks do together between two rounds, by a few small messages.
+"""Collective operations that all ranks run between two rounds, using a few small messages.
 
-They compare replicas, adopt what the program has changed in the model, or compute the exact mean.
+They compare replicas, adopt the script's changes to the model, or compute the exact mean.
 """
 
 from __future__ import annotations
@@ -56,24 +56,24 @@ def decide_together(
     long: bool = False,
     place: RankInGroup | None = None,
 ) -> CommCoroutine[Info]:
-    """Sends `own` to rank 0, which judges all ranks' infos, and returns the verdict on every rank.
+    """Gathers all ranks' infos for `judge`, and returns its decision on every rank.
 
     Args:
         worker: this worker; all others must call this, too.
-        own: its info, as JSON of at most 4 KB.
+        own: this rank's info, as JSON of at most 4 KB.
         judge: runs on rank 0; see `thinwire.algorithm.exchange.consensus.decide`.
         when: a number that is equal on all ranks, such as the round.
         long: raises the limit from 4 KB to 64 MB.
-        place: this worker's place among those that decide; None for all that it can ask.
+        place: this worker's rank among the deciding workers; None for all that it can reach.
     """
     (rank, N, run), most = place or worker.members.together, HELLO_BOUND if long else SHORT
     at = Address(run, when, rank, WATCH_PART)
     if worker.site.size == 1:
         return (yield from decide(own, judge, at, N, most))
     # Each rank collects the infos of its counterparts in the other sites, then the ranks of this
-    # site exchange these. So all of them judge the same list.
+    # site exchange these. So all of them decide on the same list.
     most = min(HELLO_BOUND, most * N)
-    # Not under this rank's round: the ranks of a site may have loaded different checkpoints.
+    # Do not use this rank's round number: a site's ranks may have loaded different checkpoints.
     inside, asks = replace(worker.at_site, round=when), decide(own, _listed, at, N, most)
     part = yield from fail_together(asks, worker.site, inside)
     site = yield from all_in_site(part, worker.site, inside)
@@ -91,20 +91,20 @@ def mean_of(worker: Worker, own: Tensor, place: RankInGroup | None = None) -> Co
 
 
 def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
-    """Returns this rank's part of the model that the run has reached; every rank must run it.
+    """Returns this rank's part of the run's current global model; every rank must run this.
 
-    That is the anchor, or the mean of all workers' models where each has its own.
+    That is the anchor, or the mean of all workers' models if each worker has its own model.
     """
     if worker.settings.exchange.replicates or worker.members.together.N == 1:
         return worker.agreed
     return (yield from mean_of(worker, worker.agreed.clone()))
 
 
-# Whether replicas are equal.
+# Checks that replicas are equal.
 
 
 def compare_at_times(worker: Worker, place: RankInGroup | None = None) -> CommCoroutine[None]:
-    """Compares the replicas after every so many rounds, as `Watch` is set."""
+    """Compares the replicas once every `Watch.compare` rounds."""
     every = worker.settings.watch.compare
     if every and worker.round and worker.round % every == 0:
         yield from compare_replicas(worker, place)
@@ -116,7 +116,7 @@ def compare_replicas(worker: Worker, place: RankInGroup | None = None) -> CommCo
     if place.N < 2 or worker.settings.exchange.sync_mode != "synchronous":
         return
     held, shared = _alike(worker), worker.shared
-    # Statistics are not compared: each round makes them anew, so no difference can grow.
+    # Statistics are not compared: each round recomputes them, so no difference can grow.
     if shared and worker.settings.shares_all_buffers:
         # Once local steps are done, each rank's own buffers differ, as they should.
         held["shared buffers"] = (shared.agreed if worker.ahead else shared.read(), shared.spans)
@@ -128,7 +128,7 @@ def compare_replicas(worker: Worker, place: RankInGroup | None = None) -> CommCo
 
 
 def _alike(worker: Worker) -> Held:
-    """Returns the tensors that must hold the same bits on all ranks between rounds, by name."""
+    """Returns the tensors that must be bit-identical on all ranks between rounds, by name."""
     parts = worker.parts
     if len(parts) == 1:
         return _alike_in(worker, worker.state, worker.spans)
@@ -148,15 +148,15 @@ def _alike_in(worker: Worker, state: RoundState, spans: Spans) -> Held:
 
 
 def compares_copies(round: int) -> bool:
-    """Returns whether `compare_copies` looks at this round."""
+    """Returns whether `compare_copies` checks this round: round 0 and the powers of two."""
     return not round & (round - 1)
 
 
 def compare_copies(worker: Worker, copies: Named, joined: bool = False) -> CommCoroutine[None]:
     """Raises a ConfigError if this site's copies of a tensor differ after local steps.
 
-    Each rank sends only its own rows, so what the others have learned about them would be lost.
-    In a site that thinwire has formed it warns instead: DDP, too, lets ranks drift apart.
+    Each rank sends only its own rows, so the other ranks' updates to those rows would be lost.
+    In a site that thinwire has formed it only warns, since DDP also lets ranks drift apart.
     Cost: a checksum of these tensors on their own device, at round 0 and the powers of two.
 
     Args:
@@ -183,7 +183,7 @@ def compare_copies(worker: Worker, copies: Named, joined: bool = False) -> CommC
 
 
 def fingerprint(tensor: Tensor) -> str:
-    """Returns a checksum of all bits of a tensor, which is computed where the tensor is."""
+    """Returns a checksum of all bits of a tensor, computed on the tensor's device."""
     total, device = 0, usable(flat.common_device([tensor]))
     for piece in piecewise.pieces(tensor, flat.PIECE) if tensor.numel() else ():
         own = piece.to(device).contiguous().as_strided((piece.numel(),), (1,))
@@ -202,22 +202,22 @@ def checksum_of(tensors: Sequence[Tensor], device: torch.device) -> int:
     return total
 
 
-# What the program has changed in the model.
+# The script's changes to the model.
 
 
 def follow_changes(
     worker: Worker, large: Sequence[int], late: bool
 ) -> CommCoroutine[tuple[bool, set[int]]]:
-    """Takes over what programs have changed in their models; all ranks call it after such a round.
+    """Adopts the scripts' changes to their models; all ranks call it if a round reports any.
 
     Args:
         worker: this worker.
-        large: identities of the tensors to which its program has made a large write.
-        late: whether its local steps continue meanwhile.
+        large: the ids of the tensors to which this worker's script has made a large write.
+        late: whether this worker's local steps continue meanwhile.
 
     Returns:
-        Whether the ranks have written different weights, which now count as learned; and the
-        identities of the tensors whose exact mean all workers must take.
+        Whether the ranks have written different weights, which now count as local updates; and the
+        ids of the tensors whose exact mean all workers must take.
 
     Raises:
         ConfigError: the ranks' changes differ; on every rank, naming rank and tensor.
@@ -229,9 +229,9 @@ def follow_changes(
     if verdict.get("unlike"):
         conclude_comparison(worker, worker.round)
         if verdict["unchanged"]:
-            return False, set()  # The monitor keeps what it knows of the anchor's moves.
+            return False, set()  # The monitor keeps its history of the anchor.
     exact = [old[t] for t in verdict.get("large", ())]
-    # A write is no move of the anchor that the damping should follow.
+    # The damping must not treat a write as a move of the anchor.
     worker.monitor.lay_out(worker.spans)
     if verdict.get("differ"):
         worker.writes.edits.alike = bool(exact)
@@ -248,12 +248,12 @@ def follow_changes(
     if not late:
         worker.take_change(change)
     yield from worker.site.broadcast_in_site(left, worker.at_site)
-    # What all ranks have written right after a round is in the anchor now, and has cost no byte.
+    # A write that all ranks made right after a round is now in the anchor, without any traffic.
     return False, {id(p) for name, p in exact if name not in change.loaded}
 
 
 def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCoroutine[Info]:
-    """Returns the verdict of `compare_changes`, unless that is an error."""
+    """Returns the decision of `compare_changes`, or raises its error as a ConfigError."""
     old, (rank, N), run = worker.named, worker.place, worker.members.run
     at = Address(run, worker.round, rank, WATCH_PART)
     lenient = isinstance(worker.given, Part) or change.unseen or not change.loaded

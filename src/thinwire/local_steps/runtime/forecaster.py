@@ -23,21 +23,21 @@ from thinwire.base.units import format_poor_speedup, format_seconds
 from thinwire.base.warning import log_warning
 
 MIN_SECONDS = 60.0
-"""A shorter run gets no forecast."""
+"""The minimum duration in seconds of a run that gets a forecast."""
 TOLERANCE = 1.1
 """A forecast is logged again if measured rounds change it by this factor."""
 FIRST_GAP = 4
-"""The rounds until a forecast is checked; each later gap is twice as long. The first rounds also
-connect, load kernels and wait for machines that start later, so one alone says little."""
+"""The number of rounds until a forecast is first checked; the gap then doubles each time. A single
+round says little, since the first rounds also connect, load kernels and wait for late machines."""
 MIN_TIMED_ROUNDS = 3
-"""So many rounds must have shown a cost of the host, since one alone may have had a checkpoint."""
+"""The number of rounds needed to estimate the host's overhead; one may include a checkpoint."""
 MAX_DELAY = 30.0
-"""Seconds for which a run with split steps holds back its forecast for those rounds."""
+"""The maximum seconds for which a run with split steps delays its forecast for those rounds."""
 KEPT_TIMES = 16
 
 
 class Elapsed(NamedTuple):
-    """A run's steps so far, the seconds since its first batch, and the pauses among those."""
+    """A run's steps so far, the seconds since its first batch, and how many were pauses."""
 
     steps: int = 0
     seconds: float = 0.0
@@ -45,13 +45,14 @@ class Elapsed(NamedTuple):
 
 
 class Baseline:
-    """What the script would need on this machine alone, without thinwire.
+    """The time that the script would need on this machine alone, without thinwire.
 
     Attributes:
-        whole_seconds: of a step of the user's own command; 0 while that is being measured. With
-            None, one machine takes the steps of all, one after another.
-        paused: the seconds so far of evaluations and checkpoints, which no second machine shortens.
-        elapsed: as of the last round, if the forecast is to include that part of the run.
+        whole_seconds: seconds per step of the user's own command; 0 while that is being measured.
+            If None, the baseline is one machine that takes all machines' steps in sequence.
+        paused: the seconds spent so far on evaluations and checkpoints, which a second machine does
+            not shorten.
+        elapsed: the run's progress at the last round, if the forecast is to include that part.
     """
 
     def __init__(self) -> None:
@@ -62,28 +63,32 @@ class Baseline:
         self._own_total = OWN_TIME.seconds
 
     def step_ends(self) -> None:
-        """Notes how long thinwire's hooks have taken since the last step."""
+        """Records how long thinwire's hooks have taken since the last step."""
         self._own_times.append(OWN_TIME.seconds - self._own_total)
         self._own_total = OWN_TIME.seconds
 
     def of_script(self, step_seconds: float) -> float:
-        """Returns the seconds of a step without thinwire's own work in it."""
+        """Returns the seconds of a step without thinwire's overhead."""
         return max(step_seconds - median_low(self._own_times), step_seconds / 2)
 
     def alone_seconds(self, step_seconds: float, share: float) -> float:
-        """Returns those for a step of all machines, given this one's time and share; or 0."""
+        """Returns the seconds that this machine alone needs for one step of all machines.
+
+        `step_seconds` is this machine's step time, and `share` its fraction of a step's samples.
+        Returns 0 if the time is not known.
+        """
         if self.whole_seconds is not None:
             return self.whole_seconds
         return self.of_script(step_seconds) / share if share else 0.0
 
 
 class Situation(NamedTuple):
-    """A run at the start of a round.
+    """A snapshot of a run at the start of a round.
 
     Args:
-        stages, round, budget, run: as `forecast` takes them.
-        step_seconds: of one step of all machines together.
-        alone_seconds: that the fastest machine alone needs for the samples of such a step.
+        stages, round, budget, run: the arguments of `forecast`.
+        step_seconds: the duration of one step of all machines together.
+        alone_seconds: the time that the fastest machine alone needs for the samples of such a step.
     """
 
     stages: Stages
@@ -99,8 +104,8 @@ class Forecaster:
 
     Args:
         route: how updates travel.
-        rival: what the speed-up is over, in words.
-        baseline: this machine's.
+        rival: the name of the baseline in the log, such as "the fastest machine alone".
+        baseline: this machine's baseline timings.
     """
 
     def __init__(self, route: Route, rival: str, baseline: Baseline | None = None) -> None:
@@ -118,9 +123,9 @@ class Forecaster:
         self._host_costs: deque[float] = deque(maxlen=KEPT_TIMES)
 
     def _time_round(self, now: Situation, seconds_so_far: float) -> None:
-        """Notes the seconds since the last round that steps, compression and the link leave open.
+        """Records the part of a round's time that steps, compression and the link do not explain.
 
-        They are the host's: to apply the round, to serve the store, and to wait for other machines.
+        It is host overhead: applying the round, serving the store, and waiting for other machines.
         """
         stage = now.stages.at(now.round)
         position = now.run.position + stage.late
@@ -135,7 +140,7 @@ class Forecaster:
     def _with_host_cost(self, rest: Forecast, step_seconds: float) -> Forecast:
         if len(self._host_costs) < MIN_TIMED_ROUNDS:
             return rest
-        # It is negative where compression runs beside the steps, on a core of its own.
+        # The cost is negative if compression overlaps the steps, on a core of its own.
         cost = rest.rounds * median_low(self._host_costs) / step_seconds
         return rest._replace(coding=max(0.0, rest.coding + cost))
 
@@ -146,7 +151,7 @@ class Forecaster:
         is_early = len(self._host_costs) < MIN_TIMED_ROUNDS and seconds_so_far < MAX_DELAY
         if now.round < self._next_round or (is_split and is_early):
             return
-        # A later forecast covers the same steps, so the slow last round weighs the same in it.
+        # A later forecast covers the same steps, so the slow last round has the same weight in it.
         first = self._first or now
         has_end = first.run.has_end
         if not has_end and seconds_so_far < MIN_SECONDS:
@@ -167,7 +172,7 @@ class Forecaster:
         self._first = first
         alone = rest.steps * now.alone_seconds + pauses
         pays = alone / seconds >= MIN_SPEEDUP
-        # The slow first rounds lower the speed-up, but they are over, and no reason to give up.
+        # The slow first rounds lower the speedup, but they are over, and no reason to give up.
         start = self._start if pays else Elapsed()
         alone += start.steps * now.alone_seconds + start.paused
         speedup = alone / (start.seconds + seconds)

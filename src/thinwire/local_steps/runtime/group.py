@@ -1,7 +1,7 @@
 """`Group`: how a worker reaches the others. Rounds are the same in every kind of group.
 
-A new kind must implement `connect`, `join` and `run`. The other methods have defaults that are
-safe for workers that come and go. The kinds are in local_steps/process_group/, elastic/,
+A subclass must implement `connect`, `join` and `run`. The other methods have defaults that are
+safe for workers that come and go. The subclasses are in local_steps/process_group/, elastic/,
 local_steps/store_rounds/ and hub/.
 """
 
@@ -50,18 +50,18 @@ from thinwire.transport.ranks import CommCoroutine
 
 LOG = logging.getLogger("thinwire")
 GROUP = "elastic"
-"""The key of a `state_dict` that holds what `Group.save` returned."""
+"""The key of a `state_dict` that holds the result of `Group.save`."""
 Options = Mapping[str, Any]
 """The fields of `Settings`, as `resolve` returns them."""
 
 
 class Share(NamedTuple):
-    """How a worker without a process group differs from the others, so that its data can.
+    """Identifies a worker without a process group, so that it can get its own share of the data.
 
     Args:
-        name: the worker's.
-        rank: its number among N workers, if that is the same in all rounds.
-        N: the most workers that the group can have, if it has a rank.
+        name: the worker's name.
+        rank: the worker's index among N workers, if that is the same in all rounds.
+        N: the maximum number of workers in the group, if the worker has a rank.
     """
 
     name: str
@@ -70,17 +70,17 @@ class Share(NamedTuple):
 
 
 class Group(ABC):
-    """The workers that train one model together, as one of them sees them.
+    """The workers that train one model together, as seen by one of them.
 
     Attributes:
-        name: this worker's, as the log calls it; empty where its rank says all.
+        name: this worker's name in the log; empty if its rank identifies it.
         global_ranks: the workers' ranks in `torch.distributed`, if they have any.
-        needs_others: whether a worker can run no round once the others have ended.
+        needs_others: whether a worker is unable to run a round once the others have exited.
         takes_mean: whether a round applies the mean of all workers' updates, as `isoloco` needs.
-        auto_by_default: whether a script for DDP gets H="auto" in this group, and not H=8.
+        auto_by_default: whether a DDP script gets H="auto" in this group, rather than H=8.
         system: the clock and the threads of the worker's rounds.
         route_kind: how updates travel.
-        can_cap_link: whether it keeps to `thinwire run --max-bandwidth`.
+        can_cap_link: whether the group honors `thinwire run --max-bandwidth`.
         link_meter: counts all bytes on this machine's link, if rounds are only a part of them.
     """
 
@@ -95,31 +95,31 @@ class Group(ABC):
     _entered: ref[Worker] | None = None
     _sent_first = _warned_of_bound = False
 
-    # What each kind implements.
+    # Methods that each subclass implements.
 
     @abstractmethod
     def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
-        """Returns this rank's place and transports, and keeps its errors as their `problem`."""
+        """Returns this rank's membership and transports, with any error stored as its `problem`."""
 
     @abstractmethod
     def join(self, worker: Worker) -> None:
-        """Compares the worker's settings with the others'; it then holds the group's model."""
+        """Compares the worker's settings with the others', and gives it the group's model."""
 
     @abstractmethod
     def run(self, round: Round) -> CommCoroutine[None]:
-        """Runs `round.attempt` until one counts, or gives the worker the state of the others."""
+        """Runs `round.attempt` until one succeeds, or gives the worker the others' state."""
 
-    # What a kind may change.
+    # Methods that a subclass may override.
 
     def settings_for(self, options: Options) -> Settings:
-        """Returns the settings of a worker whose program has given these arguments."""
+        """Returns the settings of a worker whose script has passed these arguments."""
         return Settings.of(options)
 
     def check(self, worker: Worker) -> None:  # noqa: B027
-        """Raises a ConfigError, with the way out, if this kind cannot train as the worker would."""
+        """Raises a ConfigError that names the fix, if this group does not support the worker."""
 
     def share(self) -> Share | None:
-        """Returns what sets this worker's data apart; None if a trainer divides it by itself."""
+        """Returns the identity that selects this worker's data; None if a trainer splits it."""
         return Share(self.name)
 
     def rounds_ahead(self, worker: Worker) -> int:
@@ -131,16 +131,16 @@ class Group(ABC):
         return False
 
     def waited_for(self, worker: Worker) -> str:
-        """Returns whom this worker has waited for longest since the last call, for the log."""
+        """Names, for the log, the party that this worker waited for longest since the last call."""
         return "the other workers"
 
     def use_pacer(self, pacer: Pacer) -> None:  # noqa: B027
-        """Takes the worker's pacer, if one worker chooses the stages of H="auto" for all."""
+        """Receives the worker's pacer, for groups in which one worker chooses H="auto" for all."""
 
     def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
-        """Returns the seconds for which a round will wait, or None; and the ranks' largest times.
+        """Returns a round's expected wait in seconds, or None; and the ranks' maximum times.
 
-        All ranks call this before their first round, each with the `Pacer.first_note` of its own.
+        All ranks call this before their first round, each with its own `Pacer.first_note`.
         """
         return None, note
 
@@ -148,25 +148,25 @@ class Group(ABC):
         """Returns the stages with which all workers begin.
 
         Args:
-            worker: is about to begin round 0.
-            own: the stages that it would choose.
-            may_choose: False if another worker knows better, should that one come.
+            worker: the worker, which is about to begin round 0.
+            own: the stages that this worker would choose.
+            may_choose: False if another worker, should it arrive, is better placed to choose.
         """
         return own
 
     def before_step(self, worker: Worker) -> None:  # noqa: B027
-        """Is called before each local step, and before `sync()`."""
+        """A hook that runs before each local step, and before `sync()`."""
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
-        """Takes over what a program has changed in the model between two rounds, or refuses it.
+        """Adopts or rejects a script's change to the model between two rounds.
 
         Args:
-            worker: is about to take a local step.
-            change: what has changed.
-            fresh: whether it has taken no step yet.
+            worker: the worker, which is about to take a local step.
+            change: the change to the model.
+            fresh: whether the worker has taken no step yet.
 
         Raises:
-            ConfigError: the other workers cannot follow.
+            ConfigError: the other workers cannot adopt the change.
         """
         raise ConfigError(
             f"round {worker.round}: {change.described(worker.spans.names)} since LocalSGD was "
@@ -175,11 +175,11 @@ class Group(ABC):
         )
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
-        """Ends training with weights that the program has put into the model, if it has.
+        """Ends training with the weights that the script has put into the model, if there are any.
 
         Args:
-            worker: has no round on its way.
-            written: whether its program has done so since the last step.
+            worker: the worker, which has no round in flight.
+            written: whether the script has written weights since the last step.
 
         Returns:
             Whether the model now holds such weights. If not, a last round sends the local steps.
@@ -191,28 +191,28 @@ class Group(ABC):
         return written
 
     def leave(self, worker: Worker) -> None:  # noqa: B027
-        """Tells the others that this worker takes part no more."""
+        """Tells the other workers that this worker is leaving the run."""
 
     def save(self) -> dict[str, Any] | None:
-        """Returns what `resume` needs of the group in a worker's `state_dict`, as plain data."""
+        """Returns the group's entry for a worker's `state_dict`, as plain data for `resume`."""
         return None
 
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
-        """Returns the state from which a worker continues that has joined, and loads a saved one.
+        """Returns the round state to continue from when a joined worker loads a checkpoint.
 
         Args:
-            worker: holds the group's model.
-            state: the state of its rounds then.
+            worker: the worker, which holds the group's model.
+            state: the round state in the checkpoint.
             saved: the whole `state_dict`.
         """
         return state
 
-    # What all kinds share.
+    # Methods that all groups share.
 
     def enter(
         self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
     ) -> tuple[Group, Worker]:
-        """Makes a worker and joins it; returns it with the group that runs its rounds.
+        """Creates a worker and joins it; returns the group that runs its rounds, and the worker.
 
         Raises:
             ConfigError: settings disagree with each other or with another rank's; on every rank.
@@ -235,7 +235,7 @@ class Group(ABC):
                 )
         self._join_or_refuse(members, None if members.problem else worker)
         if isinstance(given, nn.Module) and not members.is_simulated:
-            # Programs save a wrapper, or the module in it. The method of a scripted module refuses.
+            # Scripts save a wrapper or the module in it. A scripted module's own method raises.
             nn.Module.register_state_dict_pre_hook(unwrapped_module(given), SaveHook(worker.unsent))  # type: ignore[no-untyped-call]
         finalize(worker, worker.unsent.ended)
         self._entered = ref(worker)
@@ -279,21 +279,21 @@ class Group(ABC):
         self._entered, self._sent_first = None, False
 
     def skip_first_checksum(self) -> None:
-        """Keeps workers from being warned of identical updates, which have another cause."""
+        """Suppresses the warning about identical updates, when they have another cause."""
         self._sent_first = True
 
     def divides_evening(self, worker: Worker) -> bool:
-        """Returns whether all ranks of a site even out their update before a round can change."""
+        """Returns whether all ranks of a site orthogonalize an update before a round can change."""
         return worker.members.fixed
 
     def round_begins(self, round: Round) -> None:
-        """Looks whether a first update comes from data: weight decay alone is the same for all."""
+        """Checks that a first update has a gradient: weight decay alone is equal on all workers."""
         members = round.worker.members
         if not (self._sent_first or members.is_simulated or members.size < 2 or members.site.rank):
             round.check_gradient()
 
     def round_is_over(self, worker: Worker) -> None:  # noqa: B027
-        """Is called between two local steps, before a round is applied; on all ranks of a site."""
+        """A hook that all ranks of a site run between local steps, before a round is applied."""
 
     def first_checksum(self, round: Round) -> int | None:
         """Returns a checksum of the first update that this worker sends; None for later ones."""
@@ -307,7 +307,7 @@ class Group(ABC):
         return checksum_of(round.read, round.worker.device)
 
     def note_workers(self, worker: Worker, n: int) -> None:
-        """Notes that a round has n workers; warns once if these are too few for a bound."""
+        """Records that a round has n workers; warns once if they are too few for a bound."""
         worker.count_workers(n)
         bounded = getattr(worker.settings.exchange, "bound", None) is not None
         if bounded and 1 < n < FEWEST and not self._warned_of_bound and worker.members.is_first:
@@ -334,7 +334,7 @@ def _check_stages(settings: Settings, members: Membership, can: bool) -> None:
 
 
 def listed(given: Given) -> tuple[Given, ConfigError | None]:
-    """Returns a module, or parameters as a list that can be read again; and what is wrong."""
+    """Returns a module as is, or parameters as a reusable list; and an error for bad input."""
     for module in gathers_weights(given):
         # An evaluation may have left whole parameters gathered; the rounds need the shards.
         module.reshard()
@@ -347,11 +347,11 @@ def listed(given: Given) -> tuple[Given, ConfigError | None]:
 
 
 def warn_of_twins(checksums: Mapping[Any, Any], log: logging.Logger = LOG) -> None:
-    """Warns of workers whose first updates are identical.
+    """Warns about workers whose first updates are identical.
 
     Args:
-        checksums: of these updates, by the rank or the name of the worker.
-        log: where the warning goes.
+        checksums: the checksum of each first update, by the worker's rank or name.
+        log: the logger for the warning.
     """
     alike = defaultdict(list)
     for worker, checksum in checksums.items():

@@ -52,7 +52,7 @@ def join(worker: Worker) -> CommCoroutine[None]:
             "%d frozen tensors differ between ranks, first %r: all have received rank 0's",
             len(frozen), frozen[0],
         )  # fmt: skip
-    # Workers with models of their own differ when they resume, and each gets its own back.
+    # Workers with separate models differ when they resume, and each gets its own model back.
     resumes = not worker.settings.in_step and any(MARK in g for g in worker.inner.param_groups)
     if not (equal or resumes) and members.is_first and not members.is_simulated:
         log_warning(
@@ -74,7 +74,7 @@ def join_site(worker: Worker) -> CommCoroutine[None]:
     """Agrees with the ranks of this site, before they join a group as one worker.
 
     Raises:
-        ConfigError: a rank's settings are broken, or the ranks' settings differ; on all ranks.
+        ConfigError: a rank's settings are invalid, or the ranks' settings differ; on all ranks.
     """
     if worker.site.size > 1:
         yield from _join_site(worker)
@@ -101,7 +101,7 @@ def _checked(members: Membership) -> CommCoroutine[None]:
 
 
 def _join_site(worker: Worker) -> CommCoroutine[None]:
-    """Agrees with the ranks of this site; tensors that each holds whole start as rank 0's."""
+    """Agrees with the ranks of this site; replicated tensors start with rank 0's values."""
     site, members = worker.site, worker.members
     held = [p for _, p in [*worker.named, *worker.frozen] if not is_sharded(p)]
     info = {**handshake(worker), "shares": worker.spans.shares, "alike": [digest(p) for p in held]}
@@ -109,7 +109,7 @@ def _join_site(worker: Worker) -> CommCoroutine[None]:
     if (error := difference_in_site(infos)) is not None:
         members.problem = members.problem or ConfigError(error)
     if members.problem is None and "problem" in infos[site.rank]:
-        # It was damaged on its way. As this rank's problem it ends the start on all ranks.
+        # The message was corrupted in transit. As this rank's problem, it fails all ranks.
         members.problem = ConfigError(
             f"in one site, rank 0 cannot read the hello of rank {site.rank}: "
             f"{infos[site.rank]['problem']}. Start the run again"
@@ -126,7 +126,7 @@ def _join_site(worker: Worker) -> CommCoroutine[None]:
 
 
 def handshake(worker: Worker) -> dict[str, Any]:
-    """Returns what this worker sends to the others when it joins them, as JSON."""
+    """Returns the hello message that this worker sends when it joins the others, as JSON."""
     if worker.members.problem is not None:
         return {"problem": str(worker.members.problem)}
     # `watch` may change from one start to the next, but must be equal on all ranks.

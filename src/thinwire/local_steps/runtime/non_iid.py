@@ -1,9 +1,9 @@
-"""What a worker does after a round if the workers' data may differ; see default_method/non_iid.py.
+"""Detects and corrects non-IID data after a round; see default_method/non_iid.py.
 
-It compares the updates that it has received. If each worker has received all, they all come to the
-same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
-tells the others what it has found in its next round; they then send their gradients.
-With a bound, or among many workers that come and go, the log only says what they have found.
+A worker compares the updates that it has received. If every worker has received all updates, they
+reach the same decision, and correct their gradients with these updates. Otherwise a worker knows
+only a segment, and reports its finding in its next round; the workers then send their gradients.
+With a bound, or with many workers that come and go, the finding is only logged.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from thinwire.transport.ranks import CommCoroutine
 def follow_updates(
     worker: Worker, outcome: Outcome, lengths: Sequence[Tensor], at: Address
 ) -> CommCoroutine[None]:
-    """Compares a round's updates, or moves the worker's shifts by them; all its ranks run it.
+    """Compares a round's updates, or uses them to update the shifts; all of a site's ranks run it.
 
     Args:
-        worker: has committed the round.
-        outcome: what the round has received.
-        lengths: what `Drift.gradient_lengths` returned when the round began.
+        worker: the worker, which has committed the round.
+        outcome: the round's result, with the received updates.
+        lengths: the result of `Drift.gradient_lengths` when the round began.
         at: this rank's address in its site, in that round.
     """
     monitor, gathers, ctx = worker.monitor, worker.gathers, outcome.ctx
@@ -67,7 +67,7 @@ def follow_updates(
 
 
 def conclude_comparison(worker: Worker, round: int) -> None:
-    """Acts on a difference that some worker has found; all workers call it."""
+    """Responds to non-IID data that some worker has detected; all workers call this."""
     worker.monitor.set_skew(worker.method.skew)
     if worker.monitor.skew is Skew.MILD:
         _warn_of_unlike_data(worker, round, f"fully with {type(worker.inner).__name__}")
@@ -94,7 +94,7 @@ def _warn_of_unlike_data(worker: Worker, round: int, limit: str) -> None:
 
 
 def _of_site(worker: Worker, own: Signs, at: Address) -> CommCoroutine[Signs]:
-    """Returns the signs that all ranks of this site have read, each of its own entries."""
+    """Combines the signs from all ranks of this site, each of which has read its own elements."""
     if worker.site.size == 1:
         return own
     infos = yield from all_in_site({"signs": signs_to_json(own)}, worker.site, at)
@@ -122,7 +122,7 @@ def _signs_in(outcome: Outcome, sample: Sample) -> Signs:
     for tile in replace(outcome, results=results).tiles():
         low, high = sample.index.numpy().searchsorted([tile.low, tile.high]).tolist()
         index = places[low:high].long() - tile.low
-        # Only the sample's entries are set and read.
+        # Only the sample's elements are set and read.
         vector, read = host.empty(tile.high - tile.low, device=device), []
         for update in tile.updates:
             kernels.active(device).add_entries(vector.index_fill_(0, index, 0.0), update, 1.0)

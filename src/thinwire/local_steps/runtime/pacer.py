@@ -1,11 +1,11 @@
 """`H="auto"` and `late="auto"`: measures steps and rounds, and changes the schedule on all ranks.
 
 Each rank sends its times with a round's first frames. When that round is applied, all ranks have
-the same numbers, and algorithm/pacing.py gives them the same stage. It begins with a round that no
-rank has begun to count, so a run with the finished schedule takes the same steps. At first
-there are no times of rounds, so a probe of the link stands in for them.
+the same numbers, and algorithm/pacing.py gives them the same stage. That stage begins with a round
+whose steps no rank has begun to count, so a replay of the final schedule takes the same steps.
+Until rounds have been timed, a probe of the link provides the estimates.
 
-Workers that come and go may have missed numbers. With late="auto" each chooses alone. With
+Workers that come and go may have missed some times. With late="auto" each chooses alone. With
 H="auto" the writer of a round's manifest chooses for all; see
 local_steps/join_protocol/rounds/protocol.py.
 """
@@ -46,37 +46,37 @@ from thinwire.local_steps.worker.worker import Worker
 
 CODING_ON_CPU = 6e-8
 CODING_ON_GPU = 5e-10
-"""The seconds of a round's computing for each parameter of a rank, until rounds have shown them: on
-one core, and on a GPU."""
+"""The assumed seconds of a round's computation per parameter of a rank, on one core and on a GPU.
+They are used until rounds have been timed."""
 MAX_CODING_THREADS = 4
-"""More threads hardly shorten it."""
+"""More threads than this hardly speed up compression."""
 FORECAST_ROUND = 6
-"""Without a probe, a forecast waits for this round; updates have shrunk enough to show latency."""
+"""Without a probe, a forecast waits for this round, whose small updates reveal the latency."""
 JITTER_ROUNDS = 8
-"""So many rounds show how long workers wait for each other."""
+"""The number of rounds over which the workers' waits for each other are measured."""
 UNKNOWN = -(1 << 50)
-"""In a negated field of `Times`, this gives way to any rank that knows the value."""
+"""Marks a negated field of `Times` as unknown; any rank's known value wins the maximum."""
 
 
 class Times(NamedTuple):
-    """What a rank sends with a round; all ranks get the largest of each number.
+    """The measurements that a rank sends with a round; all ranks get the maximum of each field.
 
-    A field that is negated gives them the smallest. Times are in microseconds.
+    A negated field gives them the minimum. Times are in microseconds.
 
     Args:
-        step: of a local step.
-        coding: for which the last round has computed.
-        waited: for which it has waited; 0 if no round is measured.
-        minus_waited: the same negated.
-        size: the bytes of its update.
-        transferred: for which it has moved updates to and from a store.
-        blocks: 1 if the program waits for overlapped rounds by itself, or the GPU has no room.
-        far: 1 if the link is long.
-        position: the steps that the run has taken.
-        minus_left: the steps that it has left, negated.
+        step: the duration of a local step.
+        coding: the time that the last round spent computing.
+        waited: the time that the last round spent waiting; 0 if no round was measured.
+        minus_waited: `waited`, negated.
+        size: the bytes of the last round's update.
+        transferred: the time that the last round spent moving updates to and from a store.
+        blocks: 1 if the script itself waits for overlapped rounds, or the GPU lacks the memory.
+        far: 1 if the link has a high latency.
+        position: the number of steps that the run has taken.
+        minus_left: the number of steps that the run has left, negated.
         minus_alone: the time in which this machine would train on one step's samples of all
             machines, negated.
-        minus_usual_wait: `_usual` of its last rounds' waits, negated; 0 if they are too few.
+        minus_usual_wait: `_usual` of the last rounds' waits, negated; 0 if there are too few.
     """
 
     step: int = 0
@@ -94,10 +94,10 @@ class Times(NamedTuple):
 
     @property
     def wire(self) -> float:
-        """The microseconds of the link itself, given the numbers of all ranks."""
-        # A rank that comes early also waits for the others. If the last to come has hardly waited,
-        # the link is fast, unless it has found the frames there already: at a store or a listener,
-        # or on a long link.
+        """The microseconds spent on the link itself, given the maximums over all ranks."""
+        # A rank that arrives early also waits for the others. If the last rank has hardly waited,
+        # the link is fast, unless the frames were there already: at a store or a listener, or on a
+        # high-latency link.
         least = -self.minus_waited
         if self.transferred:
             return max(least, self.transferred)
@@ -110,7 +110,7 @@ NUMBERS = len(Times._fields)
 
 
 class _Measured(NamedTuple):
-    """What all ranks know of the last rounds, in seconds."""
+    """The timings of the last rounds in seconds, which are the same on all ranks."""
 
     waits: WaitEstimate = WaitEstimate()
     codings: tuple[float, ...] = ()
@@ -126,8 +126,8 @@ class _Measured(NamedTuple):
     def jitter(self, times: Times) -> float:
         """Returns the seconds for which even the slowest worker waits for others in a round.
 
-        That happens if workers take turns in coming last. No schedule helps against one that is
-        always last, and `Times.step` has its time already.
+        That happens if workers take turns being last. No schedule helps against a worker that
+        is always last, and `Times.step` already includes its time.
         """
         on_link = _usual([each.seconds for each in self.waits.rounds])
         return max(0.0, -times.minus_usual_wait / 1e6 - on_link) if on_link else 0.0
@@ -138,18 +138,18 @@ class _Measured(NamedTuple):
 
 
 class Pacer:
-    """Chooses the stages of one worker's rounds.
+    """Chooses the stages of one worker's rounds: their H, overlap and sparsity.
 
     Args:
-        worker: its H or its lateness is "auto"; else this does nothing.
-        now: returns seconds. Tests give their own.
-        route: how its updates travel.
+        worker: the worker. The pacer does nothing unless its H or `late` is "auto".
+        now: a clock that returns seconds. Tests pass their own.
+        route: how the worker's updates travel.
 
     Attributes:
-        overlaps: False once the program is known to wait for late rounds by itself.
-        speed: this worker's steps for each of the fastest, whose steps H counts.
-        last_step: the run's position at which the program ends; 0 if that is not known.
-        baseline: what the forecast compares the run with.
+        overlaps: False once the script itself is known to wait for late rounds.
+        speed: this worker's steps per step of the fastest worker, whose steps H counts.
+        last_step: the run's position at which the script ends; 0 if that is not known.
+        baseline: the single-machine timings that the forecast compares the run with.
     """
 
     def __init__(
@@ -183,7 +183,7 @@ class Pacer:
         self._largest_share: float | None = None
         self._left_out = 0
         self._has_taken_probe = False
-        # For late="auto", where H is the program's. A resumed run measures its link anew.
+        # For late="auto", where the script sets H. A resumed run measures its link again.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
         self._adopted = Stages()
@@ -201,12 +201,12 @@ class Pacer:
         return route_of(self._worker, self._route_kind, self._left_out)
 
     def follow_ratio(self, steps: Sequence[int], samples: Sequence[int], own: int) -> None:
-        """Takes the division of the work among machines.
+        """Records how the work is divided among the machines.
 
         Args:
-            steps: that each takes in the same time.
-            samples: of each one's step.
-            own: this machine's number.
+            steps: the number of steps that each machine takes in the same time.
+            samples: the number of samples in each machine's step.
+            own: this machine's index.
         """
         self._multiple = max(steps)
         self.speed = steps[own] / max(steps) or 1.0
@@ -222,12 +222,12 @@ class Pacer:
     # Measuring.
 
     def step_begins(self) -> None:
-        """Notes that the program has control again, and no longer waits for a round."""
+        """Starts timing a step: the script has control again, and no longer waits for a round."""
         self._began, self._event = self._now(), self._mark()
 
     def step_ends(self) -> None:
-        """Notes the end of a local step."""
-        # The host only queues a step, so its clock says little of a device.
+        """Records the end of a local step."""
+        # The host only queues a step, so its clock says little about the time on a device.
         if self._event is not None and (ended := self._mark()) is not None:
             self._queued.append((self._event, ended))
             self._read_events()
@@ -235,7 +235,7 @@ class Pacer:
             self._steps.append(self._now() - self._began)
 
     def round_begins(self) -> None:
-        """Waits for the steps that are queued, which would else count as the round's time."""
+        """Waits for the queued steps, which would otherwise count towards the round's time."""
         if self._queued and self._stages:
             self._queued[-1][1].synchronize()
             self._read_events()
@@ -252,7 +252,7 @@ class Pacer:
     def _finds_room(self, round: int) -> bool:
         """Returns whether the device has the memory for a late round; logs once if it has not."""
         worker, device = self._worker, self._worker.device
-        # Once a round was late, the peak includes it.
+        # Once a round has been late, the peak includes its memory.
         tried = self._stages is None or any(stage.late for stage in self._stages.chosen)
         if tried or not (self._has_room and has_streams(device)):
             return self._has_room
@@ -272,18 +272,18 @@ class Pacer:
 
     @property
     def step_seconds(self) -> float:
-        """What a local step takes; 0 before one is measured."""
+        """The median duration of recent local steps in seconds; 0 before any is measured."""
         return median_low(self._steps) if self._steps else 0.0
 
     @property
     def quick_step_seconds(self) -> float:
-        """What a step takes that neither a round nor another program holds up; 0 at first."""
+        """The seconds of a step that no round or other process delays; 0 before any is measured."""
         return sorted(self._steps)[len(self._steps) // 8] if self._steps else 0.0
 
     def round_ended(
         self, round: int, coding: float, waited: float, transferred: float = 0.0
     ) -> None:
-        """Notes the seconds for which a round has computed, has waited, and has moved updates."""
+        """Records the seconds that a round spent computing, waiting and transferring updates."""
         settings = self._worker.settings
         turn = round // settings.fragments
         self._waited.append(waited)
@@ -298,7 +298,7 @@ class Pacer:
         self._saw_first_round |= round == 0
 
     def note(self, round: int, position: int = 0) -> list[int]:
-        """Returns the `Times` that travel with a round which begins after so many steps."""
+        """Returns the `Times` to send with a round that begins after `position` steps."""
         if not self._stages:
             return []
         worker = self._worker
@@ -330,7 +330,7 @@ class Pacer:
 
     @property
     def awaits_probe(self) -> bool:
-        """Whether H is "auto", the model is large enough for a probe, and it has taken none."""
+        """Whether H is "auto", the model is large enough for a probe, and none has run yet."""
         if self._has_taken_probe:
             return False
         worker = self._worker
@@ -354,11 +354,11 @@ class Pacer:
         return list(times._replace(minus_left=0) if is_last else times)
 
     def take_probe(self, probed: Wait | None, noted: list[int]) -> None:
-        """Takes what stands in for the times of rounds, until there are some.
+        """Records the probe's estimates, which are used until rounds have been timed.
 
         Args:
-            probed: the seconds for which a round will wait; None if that is not known.
-            noted: the largest of each number in the ranks' `first_note`.
+            probed: a round's expected wait in seconds; None if that is not known.
+            noted: the elementwise maximum of the ranks' `first_note`.
         """
         self._has_taken_probe = True
         self._agreed = Times(*noted)
@@ -373,20 +373,20 @@ class Pacer:
         return Stages().then(first_stages(budget, self._run(times, times.position)))
 
     def begin_with(self, stages: Stages) -> None:
-        """Takes the schedule with which the run begins."""
+        """Adopts the schedule with which the run begins."""
         self._adopted = stages
         self._follow(stages)
         self._review_forecast(0)
 
     def proposal(self, noted: list[int], stages: Stages, round: int, first: int) -> Stage | None:
-        """Returns the stage of H="auto" from round `first` on; None to keep the one before.
+        """Returns the stage of H="auto" from round `first` on; None to keep the previous stage.
 
         This changes nothing, so a round's own thread may call it.
 
         Args:
-            noted: the largest of each number in all ranks' notes of `round`.
+            noted: the elementwise maximum of all ranks' notes in `round`.
             stages: the schedule so far.
-            round: the last one that has begun.
+            round: the last round that has begun.
             first: the first round that may change.
         """
         times = Times(*noted)
@@ -399,11 +399,11 @@ class Pacer:
         return _if_changed(stage, now, first)
 
     def decide(self, noted: list[int], round: int, first: int) -> None:
-        """Takes the ranks' times, and changes the schedule if these call for it.
+        """Records the ranks' times, and changes the schedule if they call for it.
 
         Args:
-            noted: the largest of each number in all ranks' notes.
-            round: with which they have travelled.
+            noted: the elementwise maximum of all ranks' notes.
+            round: the round that carried these notes.
             first: the first round that may change.
         """
         stages = self._stages
@@ -423,7 +423,7 @@ class Pacer:
             self._review_forecast(round)
 
     def adopt(self, chosen: list[list[int]]) -> None:
-        """Takes the schedule that the group has decided."""
+        """Adopts the schedule that the group has chosen."""
         stages = Stages().then(chosen)
         if stages != self._adopted:
             known = self._adopted
@@ -440,13 +440,13 @@ class Pacer:
         cost = budget.cost(turn, 0)._replace(rounds=settings.fragments)
         now = now._replace(H=H_at(settings.H, turn + 1))
         stage = next_lateness(now, first, cost, overlaps=not self._agreed.blocks)
-        # Rounds of several fragments are on their way at once, and one on time would pass them.
+        # Rounds of several fragments are in flight at once, and a blocking one would overtake them.
         stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
         return _if_changed(stage, now, first)
 
     def _budget(self, measured: _Measured, times: Times, round: int) -> Budget | None:
-        """Returns what a round will cost, judging by the last ones; None if that is not known."""
-        # Early rounds differ much in size, so they are forgotten sooner.
+        """Estimates a round's cost from the last rounds; None if there are no measurements."""
+        # Early rounds vary a lot in size, so they are forgotten sooner.
         count = max(3, round // 4)
         waits = measured.waits.waits(count)
         if not (waits and times.step):
@@ -475,7 +475,7 @@ class Pacer:
         return self._bytes[key]
 
     def _follow(self, stages: Stages) -> None:
-        """Takes a schedule with new stages, and logs these."""
+        """Adopts a schedule with new stages, and logs those stages."""
         worker = self._worker
         settings = worker.settings
         known = self._stages
@@ -499,7 +499,7 @@ class Pacer:
         step = self._agreed.step / 1e6
         for stage in sorted(set(stages.chosen) - set(known.chosen)):
             if stage.sparsity == FLUSH_SMALL:
-                continue  # It concerns only the last round, and says nothing of the link.
+                continue  # This stage concerns only the last round, not the link.
             cost = budget.cost(stage.first // worker.settings.fragments, stage.sparsity)
             overlap = "training waits for it"
             if stage.late:
@@ -535,7 +535,7 @@ class Pacer:
 def route_of(worker: Worker, kind: RouteKind, left_out: int = 0) -> Route:
     """Returns how the updates of a worker's rounds travel in a group of this kind.
 
-    Of the workers that the group can have, so many are `left_out`.
+    `left_out` is the number of the group's possible workers that do not take part.
     """
     settings = worker.settings
     N = max(2, worker.members.size - left_out)
@@ -551,7 +551,7 @@ def _if_changed(stage: Stage, now: Stage, first: int) -> Stage | None:
 
 
 def _usual(waits: list[float]) -> float:
-    """Returns the mean of the last waits without the longest, which may be an evaluation's."""
+    """Returns the mean of the last waits without the longest, which may be due to an evaluation."""
     return fmean(sorted(waits[-JITTER_ROUNDS:])[:-1]) if len(waits) >= JITTER_ROUNDS else 0.0
 
 
@@ -560,6 +560,6 @@ def _microseconds(seconds: float) -> int:
 
 
 def round_seconds(parameters: int, device: torch.device) -> float:
-    """Returns for how long a round is expected to compute, before any has shown that."""
+    """Estimates a round's compute time in seconds, before any round has been timed."""
     threads = min(MAX_CODING_THREADS, torch.get_num_threads())
     return parameters * (CODING_ON_CPU / threads if device.type == "cpu" else CODING_ON_GPU)

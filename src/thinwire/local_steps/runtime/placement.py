@@ -1,11 +1,12 @@
-"""Chooses from a card's free memory where a worker's state lives, and whether rounds may overlap.
+"""Chooses where a worker's state lives, and whether rounds may overlap, from the free GPU memory.
 
-A script's first steps show what it needs itself, so until the first round the state waits on the
-host. Then the worker takes the first of `PLANS` that fits. Workers may choose differently, since a
-frame has the same effect on every device. The ranks of a site choose alike: a card rounds an evened
-update in another way than the host does, and their copies must stay equal.
+A script's first steps show how much memory it needs itself, so the state stays on the host until
+the first round. Then the worker takes the first of `PLANS` that fits. Workers may choose
+differently, since a frame has the same effect on every device. The ranks of a site must choose the
+same plan: a GPU rounds an orthogonalized update differently from the host, and their copies must
+stay equal.
 
-No saved state shows the choice, so a run may resume on other cards.
+The choice is not part of any saved state, so a run may resume on other GPUs.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from thinwire.transport.ranks import CommCoroutine
 
 
 class Plan(NamedTuple):
-    """Whether the state is on the card, its residual is cut to bfloat16, and rounds may overlap."""
+    """Whether the state is on the GPU, its residual is in bfloat16, and rounds may overlap."""
 
     on_card: bool
     narrow: bool
@@ -46,30 +47,30 @@ PLANS = (
     Plan(on_card=True, narrow=True, overlaps=False),
     Plan(on_card=False, narrow=False, overlaps=True),
 )
-"""The best comes first. On the host a late round needs no more of the card than one on time."""
+"""The plans, best first. With the state on the host, a late round needs no extra GPU memory."""
 
 
 def choose_placement(worker: Worker) -> CommCoroutine[None]:
-    """Chooses a plan, follows it and logs it; all ranks of a site run it, before a round."""
+    """Chooses, applies and logs a plan; all ranks of a site run this before a round."""
     budget, free, allowed = worker.placement.budget, _free(worker), _allowed(worker)
     fits = [plan for plan in allowed if free.hold(needs(worker, plan))] or allowed[-1:]
     own = {"fits": [PLANS.index(p) for p in fits], "free": free.at_peak, "steps": budget.steps}
-    # The ranks of a site wait for each other, since they must choose alike.
+    # The ranks of a site wait for each other, since they must choose the same plan.
     infos = yield from all_in_site(own, worker.site, worker.at_site)
     if not all(info["steps"] for info in infos):
         return  # As in a `sync()` before the first step. The next round chooses.
     common = (p for p in fits if all(PLANS.index(p) in info["fits"] for info in infos))
     plan = next(common, fits[-1])
     taken, drift = needs(worker, plan).at_peak, _drift_bytes(worker)
-    # Most runs never correct, so room is reserved only for those that have begun to.
+    # Most runs never need drift correction, so memory is reserved only once it has begun.
     drift_fits = taken + drift <= free.at_peak
     on_host, drift = bool(drift) and not drift_fits, drift * worker.drift.has_begun
     taken += drift * drift_fits
     wanted = max(needs(worker, allowed[0]))
     budget.reserve(taken, max(0, free.at_peak - taken), plan.overlaps)
     if plan.on_card:
-        empty_cache()  # Else the state would split the free blocks that activations need again.
-    with torch.inference_mode(False):  # A program may call `sync()` while it evaluates.
+        empty_cache()  # Otherwise the state would split free blocks that activations need again.
+    with torch.inference_mode(False):  # A script may call `sync()` while it evaluates.
         worker.move(worker.placement.card if plan.on_card else host.CPU, plan.narrow)
         worker.drift.move(on_host)
     if worker.site.rank == 0 and (worker.members.speaks_for_machine or plan != allowed[0]):
@@ -81,7 +82,7 @@ def choose_placement(worker: Worker) -> CommCoroutine[None]:
 
 
 def needs(worker: Worker, plan: Plan) -> Bytes:
-    """Returns the most that a plan adds to what the worker has on its card now."""
+    """Returns the maximum GPU memory that a plan adds to the worker's current use."""
     if not plan.on_card:
         return Bytes(0, 0)
     settings, state, d, fixed = worker.settings, worker.state, worker.spans.d, worker.members.fixed
@@ -91,7 +92,7 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     vectors = [state.anchor, *state.exchange_state.values(), *state.outer.values(), *copies]
     evens = isinstance(settings.outer, Evened)
     kept = sum(t.nbytes for t in vectors) - bytes_on_cards(vectors) - 2 * d * plan.narrow
-    # The lead in a site; and what `model.state_dict()` returns, which many scripts keep.
+    # The lead in a site, and the result of `model.state_dict()`, which many scripts keep.
     kept += 2 * evens * sum(t.numel() for t in copies) + model
     # A worker that may catch up copies all fragments.
     turns = 1 if worker.members.catches_up else len(worker.parts)
@@ -104,12 +105,12 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     round = part * (frames if by_tiles else 42)
     round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
     round += d * (5 * worker.drift.has_begun + 12 * (settings.ledger is not None))
-    # A bucket's site receives a stored state beside its own; `Isotropic` takes whole vectors there.
+    # In a `Bucket`, a site receives a stored state next to its own; `Isotropic` uses whole vectors.
     round += (12 if settings.outer.shapes else 4) * d * (worker.site.size > 1 and not fixed)
     evening = _orthogonalization_bytes(worker)
     if not (plan.overlaps and settings.overlaps):
         return Bytes(kept, kept + round + evening)
-    # The model as it was; in a site that cannot use its engine, the whole result, too.
+    # A snapshot of the model; in a site that cannot use its backend, also the whole result.
     in_rows = evens and turns == 1 and worker.site.can_use_engine(held)
     late = model + 4 * sum(t.numel() for t in copies) * (not in_rows)
     return Bytes(kept + round + late, kept + round + late + evening)
@@ -120,13 +121,13 @@ def _free(worker: Worker) -> Bytes:
     free = budget.free()
     if budget.steps > 1 or (worker.round and not budget.has_skipped):
         return free
-    # The first step makes the optimizer's state and the gradients only after its peak.
+    # The first step allocates the optimizer's state and the gradients only after its peak.
     unseen = bytes_on_cards([worker.inner.state, [p for _, p in worker.named]])
     return free._replace(at_peak=max(0, free.at_peak - unseen))
 
 
 def _allowed(worker: Worker) -> list[Plan]:
-    """Returns the plans that change nothing which the user has set."""
+    """Returns the plans that are compatible with the user's settings."""
     settings, fixed = worker.settings, worker.members.fixed
     if worker.placement.card == host.CPU:
         return [PLANS[-1]]
@@ -150,22 +151,22 @@ def _works_in_place(worker: Worker) -> bool:
 
 
 def _orthogonalization_bytes(worker: Worker) -> int:
-    """Returns the evening's temporaries: some seven float32 copies of its largest batch."""
+    """Returns the bytes for orthogonalization: about seven float32 copies of its largest batch."""
     if not isinstance(outer := worker.settings.outer, Evened):
         return 0
     spans, kernels, most = worker.whole_spans, worker.convolutions, BATCH["cuda"]
-    # Matrices of one shape go together, and none is cut. Other tensors go in pieces.
+    # Matrices of one shape are batched, and none is split. Other tensors are processed in pieces.
     batches = [min(n * prod(shape), most) for shape, n in Counter(spans.shapes).items()]
     for t, hidden in enumerate(hidden_in(spans, outer.plain, kernels)):
         shape = spans.shapes[t]
         batches.append(hidden * prod(shape[-2:] if is_stack(shape, t in kernels) else shape))
-    # Sharded matrices are put together first.
+    # Sharded matrices are gathered first.
     each = 28 if worker.site.all_hold([p for _, p in worker.named]) else 40
     return each * max(batches) + 2 * max(spans.sizes) * (worker.site.size > 1)
 
 
 def _drift_bytes(worker: Worker) -> int:
-    """Returns what `Drift` may come to need: the old shifts, the new ones, a sum, two updates."""
+    """Returns the bytes that `Drift` may need: old and new shifts, a sum, and two updates."""
     entries = sum(local(p).numel() for _, p in worker.named)
     return (
         8 * entries + (4 if worker.drift.has_begun else 12) * worker.spans.d

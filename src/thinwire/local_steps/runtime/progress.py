@@ -1,4 +1,4 @@
-"""How a run is going: its saving, and how long it waits for whom. A line now and then says so."""
+"""Periodically logs a run's progress: its traffic savings, and how long it waits for whom."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from thinwire.local_steps.runtime.group import Group
 from thinwire.local_steps.worker.worker import Worker
 
 FIRST, LONGEST = 60.0, 600.0
-"""Seconds before the first line. Each further gap is twice as long, up to the second number."""
+"""Seconds before the first log line. The interval then doubles each time, up to `LONGEST`."""
 
 
 class Progress:
-    """Adds up the rounds of one worker in this process, and logs them.
+    """Accumulates the bytes and waits of one worker's rounds in this process, and logs them.
 
     Args:
-        worker: has joined its group.
+        worker: a worker that has joined its group.
         group: that group.
-        now: returns seconds. Tests give their own.
+        now: a clock that returns seconds. Tests pass their own.
 
     Attributes:
-        seconds: from the first local step to the end of the last round.
-        waited: how many of these the local steps have waited for the line or for other workers.
+        seconds: the time from the first local step to the end of the last round.
+        waited: the part of `seconds` that local steps spent waiting for the link or other workers.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class Progress:
             self._began = self._now()
 
     def round_ended(self, report: RoundReport, step: int, waited: float) -> None:
-        """Counts a round that is applied, and logs a line if one is due.
+        """Counts an applied round, and logs a line if one is due.
 
         Args:
-            report: of the round.
-            step: the local steps that the run has taken.
-            waited: the seconds for which it has held up local steps, beside its own computing.
+            report: the round's report.
+            step: the number of local steps that the run has taken.
+            waited: the seconds for which the round blocked local steps, excluding its compute time.
         """
         worker = self._worker
         if self._began is None:
@@ -65,7 +65,7 @@ class Progress:
 
     @property
     def links(self) -> tuple[int, int]:
-        """The bytes on this machine's link so far, and those of DDP; 0 if they are not known."""
+        """The bytes on this machine's link so far, and the bytes DDP would send (0 if unknown)."""
         stats = self._worker.stats
         link, ddp = max(self._sent, self._received), self._of_ddp
         if stats.link_meter is not None:

@@ -1,14 +1,14 @@
 """How ranks resume together, whatever each of them has loaded.
 
-A program may load a file for each rank, one file on all ranks, or only the inner optimizer's state.
-Loading sends nothing, since a program may load on one rank alone. Before the next local step the
-ranks compare what they have. So does a rank that has loaded nothing, before its first step.
+A script may load one file per rank, the same file on all ranks, or only the inner optimizer's
+state. Loading sends nothing, since a script may load on a single rank. Before the next local step
+the ranks compare their states. A rank that has loaded nothing does so before its first step.
 
-    all have their own state        the run continues bit-identically
-    some have another rank's        these take its model, round and outer state; no residual
-    only the inner optimizer's      the same, but the outer state starts anew, too
-    some have none, or an older one the newest round wins (offers.py), and a peer sends it
-    different runs                  all raise one ConfigError
+    all have their own state          the run continues bit-identically
+    some have another rank's state    they take its model, round and outer state, but no residual
+    only the inner optimizer's state  the same, but the outer state is reset, too
+    some have none, or an older one   the newest round wins (offers.py), and a peer sends it
+    states of different runs          all ranks raise the same ConfigError
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from thinwire.transport.ranks import CommCoroutine
 
 MARK = "thinwire_round"
 """A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
-A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
+A plain optimizer that loads the state keeps this key, and drops the rest of the round state."""
 SAME_FILE = "Load the same checkpoint on all ranks; if machines share no disk, copy it to each"
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """What a rank has loaded since its last step.
+    """Describes the state that a rank has loaded since its last step.
 
     Args:
-        kind: its "own" state; that of an "other" rank, or of another number of ranks; or the
-            "inner" optimizer's alone.
-        local: the local steps since the last round, when it was saved.
-        why: for "inner", why the rest was not loaded, as a sentence.
-        origin: tells the state's run from others; "" if it does not say.
-        versions: if the model did not hold the state's weights, `versions_of` it after the load.
+        kind: "own" for this rank's state; "other" for the state of another rank, or of a run with
+            another number of ranks; "inner" for only the inner optimizer's state.
+        local: the number of local steps since the last round, when the state was saved.
+        why: for "inner", a sentence that says why the rest was not loaded.
+        origin: identifies the run that saved the state; "" if the state does not say.
+        versions: `versions_of` after the load, if the model did not hold the state's weights.
     """
 
     kind: Literal["own", "other", "inner"]
@@ -53,34 +53,36 @@ class Loaded:
 
 
 def versions_of(worker: Worker) -> int:
-    """Returns a number that changes when the program loads weights into the model."""
+    """Returns a number that changes when the script loads weights into the model."""
     return sum(version_of(p) for _, p in worker.named)
 
 
 def compare_loaded(
     worker: Worker, loaded: Loaded | None, round: int, local: int, steps: int, lacks: bool = False
 ) -> CommCoroutine[Info]:
-    """Returns what `judge_loaded` finds, and logs what is lost; all ranks must run it.
+    """Compares the ranks' loaded states, and logs any lost state; all ranks must run this.
 
-    Cost: 2 steps, about a hundred bytes each way between every worker and rank 0.
+    Returns the decision of `judge_loaded`.
+
+    Cost: 2 communication steps, about 100 bytes each way between every worker and rank 0.
 
     Args:
         worker: this worker.
-        loaded: what it has loaded; None for nothing.
-        round: the rounds that it has begun.
-        local: its local steps since.
-        steps: the local steps of its rounds.
-        lacks: whether it was to load a state, and found none.
+        loaded: the state that this worker has loaded; None if it has loaded none.
+        round: the number of rounds that the worker has begun.
+        local: the number of its local steps since then.
+        steps: the total number of local steps in those rounds.
+        lacks: whether the worker was meant to load a state, and found none.
 
     Raises:
-        ConfigError: the ranks have loaded what cannot be brought together; on every rank.
+        ConfigError: the ranks have loaded incompatible states; raised on every rank.
     """
     settings, shard = worker.settings, worker.site.rank
     own: Info = {"at": [round, 0 if settings.timed else local]}
     if loaded is not None:
         own |= {"kind": loaded.kind, "steps": loaded.local, "why": loaded.why[:1000]}
         own |= {"origin": loaded.origin, "alone": loaded.versions == versions_of(worker)}
-        # The next round compares weights that the program has loaded, and names the tensor.
+        # The next round compares weights that the script has loaded, and names the tensor.
         if worker.change is None:
             held = [worker.agreed, *(v for _, v in sorted(worker.state.outer.items()))]
             own["model"] = [shard, checksum_of(held, worker.device)]
@@ -100,7 +102,7 @@ def compare_loaded(
 
 
 def _method_of(worker: Worker, round: int, steps: int) -> Info:
-    """Returns what a loaded state may have changed in the settings; another rank's may lack it."""
+    """Returns the settings that a loaded state may have changed, which other ranks may lack."""
     stages, agreed = worker.settings.auto_stages, worker.agreed_settings
     if stages is not None:
         return {"method": {"stages": stages.since(max(0, round - 1)), "steps": steps}}
@@ -118,17 +120,17 @@ def _method(infos: list[Info]) -> Info:
 
 
 def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:
-    """Returns how the ranks continue from what they have loaded.
+    """Decides how the ranks continue from the states that they have loaded.
 
     Args:
-        infos: what each rank has loaded, in rank order.
+        infos: a description of each rank's loaded state, in rank order.
         in_step: whether all workers end each round together, with one model.
-        shards: the ranks of each worker.
+        shards: the number of ranks per worker.
 
     Returns:
-        {} if the run continues bit-identically; else an "error"; or what is "lost" in words; or the
-        workers that are "behind", and the "chain" along which the first of it sends its state;
-        or the "mark" that all ranks take from rank 0.
+        {} if the run continues bit-identically. Otherwise one of: an "error"; a description of the
+        "lost" state; the workers that are "behind", with a "chain" of workers whose first member
+        sends its state along it; or the "mark" that all ranks take from rank 0.
 
     Example:
         >>> own = {"at": [3, 0], "kind": "own", "steps": 0, "why": ""}
@@ -142,7 +144,7 @@ def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:
         return {}
     others = {(info.get("kind"), info.get("moments"), *info["at"]) for info in infos[1:]}
     if kinds[0] == "inner" and others == {(None, infos[0].get("moments") or -1, 0, 0)}:
-        # With `broadcast_from_rank0`, torch hands out all of rank 0's state but its `MARK`.
+        # With `broadcast_from_rank0`, torch broadcasts all of rank 0's state except its `MARK`.
         return {"mark": infos[0]["at"]}
     exact = set(kinds) <= {"own", None}
     first = next(rank for rank, kind in enumerate(kinds) if kind)
@@ -164,7 +166,7 @@ def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:
 
 
 def _from_newest(infos: list[Info], in_step: bool, shards: int) -> Info | str:
-    """Returns which workers receive the newest state from which, or why none can offer it."""
+    """Returns the chain of workers that passes on the newest state, or why none can offer it."""
     N, loaded = len(infos) // shards, {r: info for r, info in enumerate(infos) if "kind" in info}
     if any(info["at"] != [0, 0] for rank, info in enumerate(infos) if rank not in loaded):
         return ", and has taken steps of its own"
@@ -174,7 +176,7 @@ def _from_newest(infos: list[Info], in_step: bool, shards: int) -> Info | str:
               i.get("origin", ""))
         for r, i in loaded.items()
     ]  # fmt: skip
-    # Each rank of a site knows its run by its own part of the first model.
+    # Each rank of a site identifies its run by its own part of the initial model.
     if any(of_different_runs(o for o in offers if o.shard == shard) for shard in range(shards)):
         return ", and they are of different runs"
     sets = saved_sets(offers)
@@ -182,7 +184,7 @@ def _from_newest(infos: list[Info], in_step: bool, shards: int) -> Info | str:
         return ", and no site has loaded the newest on all its ranks"
     best = newest(sets, N, shards) if in_step else min(sets, key=lambda saved: saved.workers)
     ranks = {worker: infos[worker * shards : (worker + 1) * shards] for worker in best.workers}
-    # Without the rounds' state the model is all there is, and rank 0's may have replaced it.
+    # Without the round state only the model is left, and rank 0's model may have replaced it.
     senders = [w for w, own in ranks.items() if w == 0 or any(i["kind"] != "inner" for i in own)]
     if not senders:
         return ", and the newest lacks the state of the rounds"
@@ -194,7 +196,7 @@ def _from_newest(infos: list[Info], in_step: bool, shards: int) -> Info | str:
             return ", and no rank has loaded the model that belongs to the newest"
     lacking = {rank // shards for rank in range(len(infos)) if rank not in loaded}
     behind = [w for w in range(N) if (w not in ranks if in_step else w in lacking)]
-    # Workers with models of their own cannot leave one out: all restart from the same.
+    # Workers with separate models cannot leave one out: all restart from the same model.
     others = behind if in_step else [w for w in range(N) if w != senders[0]]
     return {"chain": [senders[0], *others], "behind": behind}
 
@@ -208,7 +210,7 @@ def _place(info: Info) -> str:
 
 
 def _lost(infos: list[Info], in_step: bool, shards: int) -> str:
-    """Returns in one line from where the run resumes, and what is lost."""
+    """Returns one log line that says where the run resumes, and which state is lost."""
     lacking = [rank for rank, info in enumerate(infos) if info.get("kind") != "own"]
     info = next(infos[rank] for rank in lacking if "kind" in infos[rank])
     whose = "all ranks"
@@ -223,9 +225,9 @@ def _lost(infos: list[Info], in_step: bool, shards: int) -> str:
 
 
 def keep_what_fits(worker: Worker) -> None:
-    """Resets the exchange's state where it would not fit ranks that lack their own.
+    """Resets the exchange state that is inconsistent when some ranks lack their own state.
 
-    A residual stays. Replicas of neighbours, and counts of an asynchronous master, start anew.
+    A residual is kept. Replicas of neighbours, and an asynchronous master's counts, are reset.
     """
     exchange = worker.settings.exchange
     if not worker.settings.in_step:

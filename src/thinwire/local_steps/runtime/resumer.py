@@ -1,6 +1,6 @@
 """`RunResumer`: loads a rank's checkpoint, and agrees with the other ranks on where to resume.
 
-resume.py has the cases, and the rule that chooses among them. This file carries out its verdict.
+resume.py lists the cases, and has the rule that chooses among them. This file applies its decision.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from thinwire.local_steps.runtime.transfer import broadcast_inner_in_site
 from thinwire.transport.ranks import CommCoroutine
 
 COMPARISON = -2
-"""Given to `RoundRunner.on_wait` instead of a round's number, before the ranks compare."""
+"""Passed to `RoundRunner.on_wait` instead of a round number, before the ranks compare states."""
 
 
 class RunResumer:
-    """Keeps what this rank has loaded, until all ranks have agreed on where the run resumes.
+    """Tracks this rank's loaded state until all ranks have agreed on where the run resumes.
 
     Args:
         runner: runs this rank's rounds.
         saver: saves and restores that runner.
 
     Attributes:
-        loaded: what this rank has loaded; None once the ranks have compared it.
+        loaded: describes this rank's loaded state; None once the ranks have compared their states.
     """
 
     def __init__(self, runner: RoundRunner, saver: StateSaver) -> None:
@@ -50,18 +50,18 @@ class RunResumer:
         self.loaded: Loaded | None = None
         self._compared = self._lacks_state = self._trainer_counts = False
 
-    # Loading, which a program may do on one rank alone.
+    # Loading, which a script may do on a single rank.
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> Loaded | None:
         """Restores this rank from any optimizer's `state_dict`; load the model's own, too.
 
         Returns:
-            What it has restored; None if the state holds only the inner optimizer.
+            A description of the restored state; None if it holds only the inner optimizer.
 
         Raises:
-            ConfigError: it was saved under other settings or for other tensors; nothing is changed.
+            ConfigError: the state was saved with other settings or tensors. Nothing is changed.
         """
-        # A round on the wire would overwrite what is loaded.
+        # A round in flight would overwrite the loaded state.
         self._runner.finish_begun(announce=False)
         worker, before = self._worker, self._worker.settings
         saved = state_dict.get("settings") if isinstance(state_dict, dict) else None
@@ -100,7 +100,7 @@ class RunResumer:
         """Starts at the round that `MARK` names, if only the inner optimizer has loaded a state.
 
         Args:
-            why: for the log: why the rest of the state was not loaded, and the way out.
+            why: a log message that says why the rest of the state was not loaded, and the fix.
         """
         worker, mark = self._worker, take_mark(self._worker.inner)
         # A run that has taken steps, or loaded a whole state, knows its round.
@@ -127,10 +127,10 @@ class RunResumer:
             self._saver.adopt_origin(origin)
 
     def trainer_resumes(self, lacks: bool) -> None:
-        """Notes that a trainer resumes, and restores its own step, schedule and data position.
+        """Records that a trainer resumes, and restores its own step, schedule and data position.
 
         Args:
-            lacks: whether this rank has found no state of its rounds, and needs a peer's.
+            lacks: whether this rank has found no round state, and needs a peer's.
         """
         self._trainer_counts, self._lacks_state = True, lacks
         self._compared = self._compared and not lacks
@@ -148,11 +148,11 @@ class RunResumer:
         """Agrees with all ranks on where to continue: before the first step, and after a load.
 
         Raises:
-            ConfigError: they have loaded different checkpoints; on every rank.
+            ConfigError: the ranks have loaded different checkpoints; raised on every rank.
         """
         if self.must_compare:
             self._runner.announce_wait(COMPARISON)
-            # The bytes are not counted, so that a resumed run counts as an uninterrupted one does.
+            # These bytes are not counted, so that a resumed run's counts match an unbroken run's.
             self._worker.members.run_coroutine(self.compare_coroutine(), Stats())
         self.loaded, self._compared = None, True
 
@@ -175,7 +175,7 @@ class RunResumer:
         if "lost" in verdict:
             yield from self._continue_after_loss(loaded, verdict["inner"])
         if worker.site.size > 1:
-            # A rank's state has only its own rows of the agreed model and of the residual.
+            # A rank's state has only its own rows of the global model and of the residual.
             yield from worker.gather_agreed_in_site()
             yield from worker.gather_residual_in_site()
             yield from worker.monitor.agree_in_site(worker.site, worker.at_site)
@@ -196,7 +196,7 @@ class RunResumer:
         """Continues although some rank lacks its own state.
 
         Args:
-            loaded: what this rank has loaded.
+            loaded: describes this rank's loaded state.
             inner: whether some rank has loaded only the inner optimizer's state.
         """
         runner, worker = self._runner, self._worker

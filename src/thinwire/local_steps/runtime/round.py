@@ -1,12 +1,12 @@
 """`Round`: one round of one worker, from the model as it was when the round began.
 
-    round = Round.of(worker, number)     which tensors, and what they held
+    round = Round.of(worker, number)     selects the tensors, and records their values
     yield from round.attempt(place)      exchanges updates, and stores the result; a group runs it
-    round.apply()                        adds the local steps since to the result, in the model
+    round.apply()                        writes the result plus any later local steps to the model
 
 If local steps wait for the round, it reads and writes the model itself, and copies no parameters. A
-late round works on `LateCopies`, because the model changes meanwhile. With `Evened`, a late round
-first evens out its update, since the worker continues from a fraction of it; see
+late round overlaps local steps, so it works on `LateCopies`. With `Evened`, a late round first
+orthogonalizes its update, since the worker continues from a fraction of it; see
 local_steps/worker/lead.py.
 
 The ranks of a site may first hold a `SiteMeeting`, to divide the round's work among them.
@@ -74,16 +74,16 @@ class PendingRound:
     """A finished round that is not committed yet, and can still be dropped.
 
     Args:
-        began: the state of the part that the round moves, before the round.
-        exchanged: what the round has received. None if it is skipped: a value was not finite, so
-            no worker's update is applied.
-        shared: (b,) float32, the agreed values of the model's shared buffers; None if the ranks
+        began: the state of the round's fragment before the round.
+        exchanged: the result of the exchange. None if the round is skipped: a value was not finite,
+            so no worker's update is applied.
+        shared: (b,) float32, the global values of the model's shared buffers; None if the ranks
             could not agree on them.
         cleared: whether the residual was cleared before the round.
-        entry: what the round adds to the ledger, if there is one.
+        entry: the round's ledger entry, if there is a ledger.
         dropped: the ranks whose updates were left out, because they were not finite.
         held: the workers whose updates were scaled down; see `RoundReport`.
-        noted: the largest of the numbers in the notes of this rank and its counterparts.
+        noted: the elementwise maximum of the notes of this rank and its counterparts.
         drifts: each worker's frame for `Drift`.
     """
 
@@ -110,37 +110,38 @@ class Round:
     Only its own methods assign its fields.
 
     Args:
-        worker: the worker that runs it.
+        worker: the worker that runs the round.
         number: the round's number.
-        local_steps: local steps since the round before.
-        called: whether `sync()` started it, and not the H-th local step.
-        left: local steps until it is applied; above 0 only if it is late.
-        lr: the learning rate when it began.
-        taken: local steps since it began.
-        late: the copies that it works on; empty if local steps wait for it.
-        work: its communication, which may run beside local steps.
+        local_steps: the number of local steps since the previous round.
+        called: whether `sync()` started the round, rather than the H-th local step.
+        left: the number of local steps until the round is applied; above 0 only if it is late.
+        lr: the learning rate when the round began.
+        taken: the number of local steps since the round began.
+        late: the copies that a late round works on; empty if local steps wait for the round.
+        work: the round's communication, which may overlap local steps.
 
     Attributes:
-        shared: (b,) float32, the shared buffers when it began; None if it may read the model.
-        meeting: how the ranks of this site divide its work.
-        earlier: the late rounds that were still on their way when it began.
-        took: the time from its start to its end.
-        coding: the part of that time in which it did not wait for other workers.
-        transferred: the seconds of its wait in which updates have moved to and from a store.
+        shared: (b,) float32, the shared buffers when the round began; None to read the model.
+        meeting: how the ranks of this site divide the round's work.
+        earlier: the late rounds that were still in flight when this round began.
+        took: the time from the round's start to its end.
+        coding: the part of that time not spent waiting for other workers.
+        transferred: the seconds of waiting that were spent moving updates to and from a store.
         place: this worker's rank in the last attempt.
-        steps: the weight decay and the writes since the last round, if the update is evened out.
-        large: the ids of the tensors to which the program has made a large write.
-        edited: whether the program has written to the model before this round and the last one.
+        steps: the weight decay and the writes since the last round, if the update is
+            orthogonalized.
+        large: the ids of the tensors to which the script has made a large write.
+        edited: whether the script wrote to the model before both this round and the previous one.
         has_gradient: False if the last step's gradients are known to be zero.
-        update: the evened update of a late round, until the round has used it.
+        update: the orthogonalized update of a late round, until the round has used it.
         drift: this rank's frame for `Drift`, if it sends one.
-        lengths: else the norms of its mean gradients, if it corrects them.
+        lengths: the norms of the mean gradients, if this rank corrects them but sends no frame.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
-        disturbed: whether it has waited for a worker or a store that was away. Its time then says
-            nothing about the link.
-        is_delayed: whether it began amid a step that counts as several.
-        noted: for each number of the note, the maximum over all ranks, once the round has ended.
+        disturbed: whether the round waited for an unavailable worker or store. Its duration then
+            says nothing about the link.
+        is_delayed: whether the round began during a step that counts as several.
+        noted: the elementwise maximum of all ranks' notes, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
     """
 
@@ -186,7 +187,7 @@ class Round:
         meets: bool = False,
         system: System = REAL,
     ) -> Round:
-        """Begins a round; if local steps continue meanwhile, it copies what it reads.
+        """Begins a round; a late round copies the tensors that it reads.
 
         With `meets`, the ranks of this site `meet` first if the round is late. The round is timed
         by the clock of `system`.
@@ -240,7 +241,7 @@ class Round:
         ends, divided = self.late.begun, self.meeting.end_division()
         return update_of(self.worker, self.number, tensors, self.steps, ends, leads, divided)
 
-    # What its runner and its group tell it.
+    # Methods that the runner and the group call.
 
     def schedule(
         self,
@@ -249,41 +250,41 @@ class Round:
         times: Sequence[int],
         numbers: Sequence[int],
     ) -> None:
-        """Sets its `work`, without starting it.
+        """Sets the round's `work`, without starting it.
 
         Args:
-            run: has the group run this round.
-            earlier: the late rounds that are still on their way.
-            times: the measurements of a `Pacer` that travel with the update.
-            numbers: further numbers that do.
+            run: the coroutine in which the group runs this round.
+            earlier: the late rounds that are still in flight.
+            times: the measurements of a `Pacer` to send with the update.
+            numbers: additional numbers to send with the update.
         """
         self.work, self.earlier = Work(run), list(earlier)
         self.note, self.has_times = [*times, *numbers] or None, bool(times)
 
     def count_step(self, has_run: bool = True) -> None:
-        """Counts a local step since it began.
+        """Counts a local step since the round began.
 
         Args:
-            has_run: False if the step took no time. It then brings the round's end no nearer.
+            has_run: False if the step took no time. It then does not decrease `left`.
         """
         self.taken, self.left = self.taken + 1, self.left - has_run
         self.is_delayed |= not has_run
 
     def check_gradient(self) -> None:
-        """Sets `has_gradient`. On a GPU this waits for the device."""
+        """Sets `has_gradient`. On a GPU this synchronizes with the device."""
         grads = [p.grad for _, p in self.trained if p.grad is not None]
         self.has_gradient = not grads or any(g.is_sparse or local(g).any() for g in grads)
 
     def mark_disturbed(self) -> None:
-        """Notes that the round has waited for a worker or a store that was away."""
+        """Records that the round has waited for an unavailable worker or store."""
         self.disturbed = True
 
     def set_transferred(self, seconds: float) -> None:
-        """Notes for how long its updates have moved, which a store's client can tell."""
+        """Records the seconds spent transferring updates, as measured by a store's client."""
         self.transferred = seconds
 
     def forget_local_steps(self) -> None:
-        """Leaves its local steps out of its report, after they have gone into the residual."""
+        """Omits the local steps from the round's report, after they were added to the residual."""
         self.local_steps = 0
 
     def set_report(self, report: RoundReport | None) -> None:
@@ -293,7 +294,7 @@ class Round:
     def own_stream(self) -> Context | None:
         """Returns the stream for a late round; None if it must use the local steps' stream."""
         worker, state = self.worker, self.worker.state
-        # Other rounds make and free further tensors that local steps use meanwhile.
+        # Other kinds of rounds allocate and free more tensors that local steps use meanwhile.
         simple = len(worker.parts) == 1 and worker.settings.ledger is None
         if not (simple and has_streams(worker.device)) or self.moves_buffers:
             return None
@@ -301,26 +302,26 @@ class Round:
         held += tuple(self.lengths[:1])  # They are views of one tensor.
         return worker.lock.second_stream(worker.device, (t for t in held if t is not None))
 
-    # What it reads and writes.
+    # The tensors that the round reads and writes.
 
     @property
     def is_late(self) -> bool:
-        """Whether local steps continue meanwhile."""
+        """Whether the round overlaps local steps."""
         return bool(self.late.begun)
 
     @property
     def in_rows(self) -> bool:
-        """Whether each rank of this site has only its rows, so that all must apply it together."""
+        """Whether a site's ranks each hold only their rows, and must apply the round together."""
         return self.late.in_rows
 
     @property
     def part(self) -> Fragment:
-        """The part of the model that it moves."""
+        """The fragment of the model that this round exchanges."""
         return self.worker.parts[self.number % len(self.worker.parts)]
 
     @property
     def exchanges_buffers(self) -> bool:
-        """Whether it also exchanges the model's shared buffers.
+        """Whether this round also exchanges the model's shared buffers.
 
         The last fragment's round does. If workers may catch up, every round does: a worker that
         catches up receives all buffers.
@@ -337,12 +338,12 @@ class Round:
 
     @property
     def moves_buffers(self) -> bool:
-        """Whether it treats buffers as it does parameters, as "average" and "broadcast" ask."""
+        """Whether the round treats buffers like parameters, for "average" and "broadcast"."""
         return self.exchanges_buffers and self.worker.settings.shares_all_buffers
 
     @property
     def tensors(self) -> Named:
-        """The parameters that it writes to, then the buffers that it moves."""
+        """The parameters that the round writes to, then the buffers that it exchanges."""
         shared = self.worker.shared
         buffers = zip(shared.spans.names, shared.whole, strict=True) if self.moves_buffers else ()
         return [*self.trained, *buffers]
@@ -355,12 +356,12 @@ class Round:
 
     @property
     def replaced(self) -> slice:
-        """The slice of the worker's tensors for which it has a result."""
+        """The slice of the worker's tensors for which the round has a result."""
         return ALL if self._restored else self.part.tensors
 
     @property
     def read(self) -> list[Tensor]:
-        """This rank's parts of the parameters that it moves, as they were when it began."""
+        """This rank's parts of the fragment's parameters, as they were when the round began."""
         if not self.is_late:
             return self.worker.site.pieces(self.worker.named[self.part.tensors])
         # If the worker may catch up, the copies cover all fragments.
@@ -378,7 +379,7 @@ class Round:
         return self.worker.ctx(self.part, self.called, self.place)
 
     def _whole_ctx(self) -> RoundContext:
-        """Returns its context for all tensors, also while earlier rounds are on their way."""
+        """Returns the round's context for all tensors, even while earlier rounds are in flight."""
         ctx = self.worker.ctx(called=self.called)
         return replace(ctx, round=self.number, key=self.worker.key(self.number))
 
@@ -391,7 +392,7 @@ class Round:
         return [(name, held) for (name, p), held in pairs if not is_sharded(p)]
 
     def learned(self) -> Difference:
-        """Returns what local steps had changed in all parameters when the round began."""
+        """Returns the local update of all parameters, as of the start of the round."""
         worker, update = self.worker, self.update
         lacks = update is None or len(worker.parts) > 1
         if self.steps is not None and lacks and not self.in_rows:
@@ -401,7 +402,7 @@ class Round:
         params = self.late.params if self.is_late else worker.params
         return Difference(worker.anchor, params, self.weight, update)
 
-    # Its communication, which may run in another thread than the local steps.
+    # The round's communication, which may run in another thread than the local steps.
 
     def attempt(
         self,
@@ -415,21 +416,21 @@ class Round:
 
         Args:
             place: this worker's rank among the workers that take part; None for its usual one.
-            exchange: replaces the agreed exchange.
-            confirm: runs between exchange and commit, and returns what to commit. If it raises an
-                error, the worker stays as it was.
+            exchange: an exchange to use instead of the one in the settings.
+            confirm: runs between exchange and commit, and returns the round to commit. If it raises
+                an error, the worker is left unchanged.
             share: the fraction of the direction that the outer step gets.
-            replays: whether it applies a round that the worker has missed. Each rank of a site
-                then gets only its own entries; `broadcast_in_site` must follow the last of many.
+            replays: whether this applies a round that the worker has missed. Each rank of a site
+                then gets only its own elements; call `broadcast_in_site` after the last replay.
 
         Raises:
-            ConfigError: programs have changed their models since the last round, and differently.
+            ConfigError: the ranks' scripts have made different changes since the last round.
         """
         self.place = place
         before, exchange = self.worker.stats.counters(), exchange or self.worker.settings.exchange
         pending = yield from self.coding.between_requests(self._exchange_or_skip(exchange))
         if pending is None:
-            # All ranks have first taken over what the program has changed in the model.
+            # All ranks have just adopted the script's change to the model, so run the round again.
             pending = yield from self._exchange_or_skip(exchange)
         assert pending is not None
         if confirm is not None:
@@ -443,7 +444,7 @@ class Round:
         self, pending: PendingRound, share: float, before: tuple[int, ...], replays: bool
     ) -> CommCoroutine[RoundReport]:
         """Commits the round, and sends its result and its report to this site's other ranks."""
-        # A program that catches Ctrl-C and saves must not find half of a round applied.
+        # A script that catches Ctrl-C and saves must not find half of a round applied.
         with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending, share, before)
         if not replays:
@@ -475,21 +476,21 @@ class Round:
         worker, at = self.worker, replace(self.worker.at_site, round=number)
         method = worker.method if worker.shapes_updates else None
         if method is not None and worker.site.size > 1 and not worker.members.fixed:
-            # The ranks need equal step sizes, but a new ratio may reach only some before this does.
+            # The ranks need equal step sizes, but only some may have received a new ratio so far.
             infos = yield from all_in_site({"ratio": method.step_ratio}, worker.site, at)
             method = replace(method, step_ratio=infos[0]["ratio"])
         found = yield from worker.monitor.after_round(
             worker.anchor, method, worker.settings, worker.site, at, self.lr
         )
-        # On every machine, since its owner may see no other log.
+        # Log on every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:
             log_warning("diverging", "rank %d, round %d: %s", self.ctx().rank, number, found)
 
     def _exchange_or_skip(self, exchange: Exchange) -> CommCoroutine[PendingRound | None]:
-        """Runs the round; if a value is not finite, does what `Watch` is set to do.
+        """Runs the exchange; if a value is not finite, applies the policy of `Watch`.
 
         Returns:
-            None if the ranks first had to take over a program's change of its model: run it again.
+            None if the ranks first had to adopt a script's change to the model; call it again.
         """
         worker, settings = self.worker, self.worker.settings
         began, cleared = self._cleared_at_drop()
@@ -508,7 +509,7 @@ class Round:
             self.large, self.drift = [], self.drift if worker.drift is drift else b""
             self.lengths = self.lengths if worker.drift is drift else []
             if differ:
-                # The update leads to weights that the program chose, so it is not evened out.
+                # The update leads to weights that the script chose, so it is not orthogonalized.
                 self.steps = None
             yield from worker.fail_together(self._take_mean(exact))
             return None
@@ -545,7 +546,7 @@ class Round:
         try:
             yield from average(mean, replace(self.ctx(), spans=spans))
         except NonFiniteError:
-            return  # The round finds it again, and does what `Watch` says.
+            return  # The exchange finds the value again, and applies the policy of `Watch`.
         residuals, self._exact = worker.residuals()[part.tensors], chosen
         with in_place.uninterrupted(), worker.lock:
             self._before_overwriting()
@@ -615,7 +616,7 @@ class Round:
         if self.worker.change is None and not (self.large or self.worker.announces_unlike_data):
             delta = self._delta(began)
         else:
-            # The program may train other tensors now, so this rank sends no update of them.
+            # The script may train other tensors now, so this rank sends no update for them.
             ctx, delta = replace(ctx, changed=True), Difference(began.anchor, [began.anchor])
         given = began, delta, exchange, settings.outer, ctx
         if settings.ledger is None:
@@ -648,7 +649,7 @@ class Round:
         return 0 if self.is_late else reset_nonfinite_state(self.worker.inner)
 
     def _agree_on_buffers(self) -> CommCoroutine[Tensor]:
-        """Returns the values that the ranks agree on for the buffers that it moves."""
+        """Exchanges the shared buffers if this round should, and returns their global values."""
         worker = self.worker
         if not self.moves_buffers:
             return worker.shared.agreed
@@ -664,12 +665,12 @@ class Round:
             return state, False
         return _without_residual(state), True
 
-    # Its result.
+    # The round's result.
 
     def _commit(self, pending: PendingRound, share: float, counted: tuple[int, ...]) -> RoundReport:
         """Stores the round's result in the worker's state, and returns the round's report.
 
-        A round on time also writes it into the model. For a late round, `apply` does that.
+        A blocking round also writes the result into the model. For a late round, `apply` does that.
         """
         worker, before = self.worker, self.worker.state
         self._before_overwriting()
@@ -698,7 +699,7 @@ class Round:
                 statistics.sent()
         if pending.cleared:
             if not self.is_late:
-                # Other fragments would else send their lead as something learned.
+                # Otherwise the other fragments would send their lead as a local update.
                 worker.lead.give_up([p for _, p in worker.named], worker.residuals())
             before = _without_residual(before)
         worker.store(self.part.into(before, after), self.lr)
@@ -715,7 +716,7 @@ class Round:
         )  # fmt: skip
 
     def _write(self, anchor: Tensor) -> None:
-        """Writes the anchor of its part into the parameters, or where a late round keeps them."""
+        """Writes the fragment's anchor into the parameters, or into a late round's copies."""
         if self.is_late:
             moved = self.part.tensors if self.worker.members.catches_up else ALL
             self.late.view_anchor(anchor, moved)
@@ -724,13 +725,13 @@ class Round:
         self._holds_anchor()
 
     def _holds_anchor(self) -> None:
-        """Marks its update as used, so that a further attempt sends none."""
+        """Marks the round's update as used, so that another attempt sends no update."""
         self.steps = self.update = None
         if not self.is_late:
             self._written()
 
     def _written(self) -> None:
-        """Notes that the model holds its result."""
+        """Records that the model holds the round's result."""
         self.worker.lead.drop([p for _, p in self.worker.named[self.replaced]])
         self.worker.tracked.written()
 
@@ -741,10 +742,10 @@ class Round:
                 other.late.detach_from_anchor()
 
     def restore(self, read: Callable[[], RoundState], buffers: Tensor) -> None:
-        """Takes the state of a worker that is ahead as this round's result.
+        """Adopts the state of a worker that is ahead as this round's result.
 
         Args:
-            read: returns that state; it may use the memory of this worker's own.
+            read: returns that state; it may reuse the memory of this worker's own state.
             buffers: (b,) float32, the model's shared buffers.
         """
         self._before_overwriting()
@@ -775,7 +776,7 @@ class Round:
             worker.tracked.written()
 
     def _keep_copies(self, values: list[Tensor]) -> None:
-        """Records these values of `tensors` as agreed. It skips fragments that hold local steps."""
+        """Stores these values of `tensors` as global, except in fragments with local steps."""
         named = self.worker.named
         others = {id(p) for _, p in named} - {id(p) for _, p in named[self.replaced]}
         for (_, tensor), value in zip(self.tensors, values, strict=True):
@@ -783,7 +784,7 @@ class Round:
                 self.worker.copies.keep([tensor], [value])
 
     def apply(self) -> None:
-        """Adds the local steps since it began to the round's result, in the model."""
+        """Writes the round's result, plus the local steps since it began, into the model."""
         if self.part is self.worker.parts[-1]:
             self.worker.drift.apply()
         if not self.is_late:

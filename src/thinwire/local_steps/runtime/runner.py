@@ -5,9 +5,9 @@
 
     LocalSGD.step() -> local_step_done() -> steps_beside() -> _begin(), which makes a `Round`
 
-By default local steps wait for each round. A late one runs in a thread. The coroutines here yield
+By default local steps wait for each round. A late round runs in a thread. The coroutines here yield
 messages to send and to receive, and pieces of work; transport/ranks/run.py and
-transport/ranks/work.py carry them out.
+transport/ranks/work.py execute them.
 """
 
 from __future__ import annotations
@@ -36,31 +36,31 @@ from thinwire.transport.ranks.work import Await, Begin, WorkCoroutine, WorkThrea
 
 R = TypeVar("R")
 ENDLESS = 1 << 40
-"""A program that plans so many steps, as by `range(sys.maxsize)`, has not planned its end."""
+"""A script that plans at least this many steps, as with `range(sys.maxsize)`, has no known end."""
 
 
 class RoundRunner:
     """Begins and applies the rounds of one worker between its local steps.
 
-    `LocalSGD` has one. The code that steps the inner optimizer calls `local_step_done` after it.
+    `LocalSGD` owns one. The code that steps the inner optimizer calls `local_step_done` afterwards.
     Only the runner's methods assign its attributes; other code may append to its lists of hooks.
     `StateSaver` saves it, and `RunResumer` loads it.
 
     Args:
         worker: a worker that has entered its group.
         group: that group.
-        on_round: the program's hook, called with a `RoundReport` after each round.
+        on_round: the script's hook, called with a `RoundReport` after each round.
 
     Attributes:
         on_begin: hooks that are called before each round.
         on_applied: hooks that are called with each `RoundReport`, before `on_round`.
-        on_wait: hooks that are called with a round's number before the program waits for it.
+        on_wait: hooks that are called with a round's number before the script waits for it.
         on_meeting: hooks that are called at a meeting: a local step at which the ranks of a site
             need each other, to begin a round or to apply one together.
         on_peer_lost: hooks that are called with a `TransportError`, before it is raised.
-        since_meeting: local steps since the last meeting.
-        local: local steps since the last round began.
-        counted: the rounds before that, and their local steps.
+        since_meeting: the number of local steps since the last meeting.
+        local: the number of local steps since the last round began.
+        counted: the number of rounds begun so far, and their total number of local steps.
         on_way: the rounds that have begun and are not applied yet, oldest first.
         clock: measures the time since the last round, for `Timed`.
         pacer: measures steps and rounds, for `H="auto"` and `late="auto"`.
@@ -87,14 +87,14 @@ class RoundRunner:
         self.progress = Progress(worker, group, now)
         self.on_way: deque[Round] = deque()
         self.counted, self._in_rows = Position(), False
-        # Neither function refers to this object: else it, and its connections, would not be freed
-        # at once.
+        # Neither function refers to this object. A reference cycle would keep the runner and its
+        # connections from being freed at once.
         self._thread = WorkThread(worker.run_coroutine, worker.abort, group.system)
 
-    # What other code may set.
+    # Setters for other code.
 
     def report_to(self, on_round: Callable[[RoundReport], None] | None) -> None:
-        """Replaces the program's hook."""
+        """Replaces the script's `on_round` hook."""
         self.on_round = on_round
 
     def use_clock(self, now: Callable[[], float]) -> None:
@@ -111,7 +111,7 @@ class RoundRunner:
         self._note, self._noted = note, None
 
     def take_noted(self) -> list[int] | None:
-        """Returns the maximum over all ranks of each number in the newest notes, only once."""
+        """Returns the elementwise maximum of all ranks' newest notes, and clears it."""
         noted, self._noted = self._noted, None
         return noted
 
@@ -120,7 +120,7 @@ class RoundRunner:
         self.local = steps
 
     def lengthen_round(self, steps: int) -> None:
-        """Gives the next round to begin so many more local steps than its H; fewer if negative."""
+        """Adds `steps` local steps to the next round's H; a negative number shortens the round."""
         self._extra_steps = steps
 
     def count_from(self, rounds: int, steps: int, pace: int = 0) -> None:
@@ -128,11 +128,11 @@ class RoundRunner:
         self.counted = Position(rounds, steps, pace)
 
     def expect_end(self, steps: float) -> None:
-        """Tells `H="auto"` after how many further steps the program ends; inf if unknown."""
+        """Tells `H="auto"` after how many more steps the script ends; inf if unknown."""
         self.pacer.last_step = self.position + int(steps) if steps < ENDLESS else 0
 
     def replace_on_way(self, rounds: Iterable[Round]) -> None:
-        """Forgets the rounds on their way, and continues with these from a checkpoint."""
+        """Replaces the rounds in flight with rounds from a checkpoint."""
         self.on_way.clear()  # First, so that the new copies can use the memory of the old ones.
         self.on_way.extend(rounds)
         self._in_rows = False
@@ -155,12 +155,12 @@ class RoundRunner:
             raise
 
     def announce_wait(self, round: int) -> None:
-        """Tells the `on_wait` hooks that the program will now wait for other ranks."""
+        """Tells the `on_wait` hooks that the script will now wait for other ranks."""
         for call in self.on_wait:
             call(round)
 
     def notice_changes(self, compare_start: Callable[[], None]) -> None:
-        """Tells the group what the program has changed in the model since the last local step.
+        """Tells the group about the script's changes to the model since the last local step.
 
         Args:
             compare_start: `RunResumer.compare_start`, for a round that a checkpoint has restored.
@@ -169,7 +169,7 @@ class RoundRunner:
             ConfigError: the workers of this group cannot adopt the change, or not now.
         """
         worker, writes, fresh = self.worker, self.worker.writes, self.worker.tracked.fresh
-        # Only before a round on time: the ranks of a site may not all find a change in their rows.
+        # Only before a blocking round: the ranks of a site may not all find a change in their rows.
         edited = {}
         if not worker.ahead and writes.expects_edits(worker.settings) and not self._late_now():
             before = (p for _, p in worker.named if id(p) in writes.edits.last)
@@ -180,7 +180,7 @@ class RoundRunner:
         if change is None or change is worker.change:
             return
         if self.on_way and worker.settings.stages:
-            # The program has not asked for overlap, and cannot know that a round is on its way.
+            # The script has not asked for overlap, and cannot know that a round is in flight.
             worker.tracked.look_again()
             if self.applies_in_site:
                 compare_start()  # After a resume, this rank alone may know of the round.
@@ -191,7 +191,7 @@ class RoundRunner:
         try:
             self.group.model_changed(worker, change, fresh)
         except ConfigError:
-            # Else a program that catches the error would send its change as an update.
+            # Otherwise a script that catches the error would send its change as an update.
             worker.tracked.look_again()
             raise
 
@@ -217,8 +217,8 @@ class RoundRunner:
         worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
 
     def return_to_agreed(self) -> None:
-        """Puts the agreed model into the parameters, so that the next round sends no local step."""
-        self.finish_begun()  # The agreed model is the result of the newest round.
+        """Writes the global model into the parameters, so the next round sends no local step."""
+        self.finish_begun()  # The global model is the result of the newest round.
         for round in self.on_way:
             round.late.mark_applied()
         self.worker.write_agreed()
@@ -228,7 +228,7 @@ class RoundRunner:
         """Counts a local step; returns whether a round is due.
 
         Args:
-            new: rounds from this one on have had no time since they began.
+            new: the first round that began during this step, and so has had no time to run.
         """
         worker, due = self.worker, self.worker.settings.due
         self.local += 1
@@ -244,8 +244,9 @@ class RoundRunner:
         """Counts a local step, applies rounds that are over, and begins those that are due.
 
         Args:
-            worth: the steps that the fastest worker takes meanwhile; it counts as so many.
-            is_idle: whether the step was not taken, so that its time says nothing.
+            worth: the number of steps that this step counts as, which is the number that the
+                fastest worker takes in the same time.
+            is_idle: whether the step was not actually taken, so that its duration is meaningless.
         """
         if not is_idle:
             self.pacer.step_ends()
@@ -269,12 +270,12 @@ class RoundRunner:
         """
         worker = self.worker
         if self.on_way and isinstance(worker.settings.H, Timed):
-            # The step that applies a round never begins the next. Else a loop that ends at a number
-            # of rounds would end with one more on its way on some ranks, and not on others.
+            # The step that applies a round never begins the next. Otherwise a loop that ends at a
+            # round count would end with one more round in flight on some ranks, but not on others.
             if over or self._applies_timed_round():
                 yield from self._apply_oldest()
             return
-        # A round that began amid a long step may have steps left when the next one is due.
+        # A round that began during a long step may have steps left when the next one is due.
         while self.on_way and (self.on_way[0].left <= 0 or (over and self.on_way[0].is_delayed)):
             yield from self._apply_oldest()
         if self._extra_steps > 0:  # A round that was just applied may have lengthened the next.
@@ -288,13 +289,13 @@ class RoundRunner:
             worker.store(replace(state, exchange_state=(yield from served)))
         while over:
             yield from self._begin(self._late_now())
-            # If H is less than the fragments, several of them are due at one step.
+            # If H is less than the number of fragments, several of them are due at one step.
             over = len(worker.parts) > 1 and self.local >= self._steps_of_round()
         if self._in_rows:
             worker.lead.release()
 
     def sync(self) -> None:
-        """Applies the rounds on their way, then runs one of each fragment."""
+        """Applies the rounds in flight, then runs one round for each fragment."""
         self._run(self._sync(called=True))
 
     def sync_coroutine(self, called: bool = True) -> CommCoroutine[None]:
@@ -314,10 +315,10 @@ class RoundRunner:
         self.worker.all_sent()
 
     def finish(self, written: bool) -> None:
-        """Runs what is left to do, so that all ranks end with one model.
+        """Finishes the remaining rounds, so that all ranks end with the same model.
 
         Args:
-            written: whether the program has put other weights into the model since the last step.
+            written: whether the script has put other weights into the model since the last step.
         """
         self.finish_begun()  # The group may exchange weights now, over the same connections.
         with self.worker.moving():
@@ -342,7 +343,7 @@ class RoundRunner:
 
     @property
     def applies_in_site(self) -> bool:
-        """Whether a round is on its way that all ranks of this site must apply together."""
+        """Whether a round is in flight that all ranks of this site must apply together."""
         return any(round.in_rows for round in self.on_way)
 
     @property
@@ -352,7 +353,7 @@ class RoundRunner:
         return max(1, min([self._steps_of_round() - self.local, *applies]))
 
     def finish_begun(self, announce: bool = True) -> None:
-        """Waits for the rounds on their way to end; later local steps apply them as usual.
+        """Waits for the rounds in flight to end; later local steps apply them as usual.
 
         Args:
             announce: whether to tell the `on_wait` hooks.
@@ -362,7 +363,7 @@ class RoundRunner:
         self._thread.finish()
 
     def leave(self) -> None:
-        """Leaves the group, once the rounds on their way have ended."""
+        """Leaves the group, once the rounds in flight have ended."""
         self._thread.finish()  # The other workers wait for this rank's frames.
         self.group.leave(self.worker)
         self.group.release()
@@ -379,12 +380,12 @@ class RoundRunner:
 
     @property
     def run_rounds(self) -> int:
-        """Rounds that the run has begun, with or without this worker."""
+        """The number of rounds that the run has begun, with or without this worker."""
         return self.begun + self.group.rounds_ahead(self.worker)
 
     @property
     def position(self) -> int:
-        """Local steps that the run has taken; see `LocalSGD.position`."""
+        """The number of local steps that the run has taken; see `LocalSGD.position`."""
         return self.counted.reach(self.run_rounds, self.worker) + self.local
 
     def position_after(self, rounds: int) -> list[int]:
@@ -406,7 +407,7 @@ class RoundRunner:
         if not self.worker.may_overlap or self.group.is_alone():
             return 0
         if self.worker.change is not None:
-            # All ranks must first take over what the program has changed, without local steps.
+            # All ranks must first adopt the script's change, without overlapping local steps.
             return 0
         H, late = self.worker.settings.H, self.worker.settings.late
         if isinstance(H, Timed) and late:
@@ -420,7 +421,7 @@ class RoundRunner:
         worker.writes.check_frozen(worker.settings, worker.round, agreed=not worker.ahead)
         self.pacer.round_begins()
         if worker.placement.budget.is_measuring:
-            # The bytes are not counted, so that a resumed run counts as an uninterrupted one does.
+            # These bytes are not counted, so that a resumed run's counts match an unbroken run's.
             worker.members.run_coroutine(choose_placement(worker), Stats())
         if self.pacer.awaits_probe:
             self._take_probe(called)
@@ -430,7 +431,7 @@ class RoundRunner:
         self._in_rows = round.in_rows
         self.group.round_begins(round)
         if round.edited:
-            # Only a round on time lets the next write reach the agreed model.
+            # Only a blocking round lets the next write reach the global model.
             self.pacer.overlaps = self.pacer.overlaps and not worker.settings.stages
             worker.writes.log_edits()
         times = self.pacer.note(round.number, self.position)
@@ -453,7 +454,7 @@ class RoundRunner:
             with worker.moving():
                 yield from round.work.inline()
         except BaseException:
-            # The program was interrupted, or another worker of a simulation has failed.
+            # The script was interrupted, or another worker of a simulation has failed.
             self._drop(round)
             raise
         yield from self._apply_oldest()
@@ -463,7 +464,7 @@ class RoundRunner:
         worker = self.worker
         pacer = self.pacer
         self.announce_wait(self.begun)
-        # `sync()` and `finish()` expect that their round carries what has been learned.
+        # `sync()` and `finish()` expect their round to carry all local progress.
         note = pacer.first_note(self.position, is_last=called)
         pacer.take_probe(*self.group.probe(worker, note))
         if self.begun == 0:
@@ -478,13 +479,13 @@ class RoundRunner:
         # A meeting's messages would queue behind other rounds. With `Timed`, steps may differ.
         if self.on_way or (settings.timed and settings.late):
             return False
-        # A late round evens out its update at once, before its group can change anything.
+        # A late round orthogonalizes its update at once, before its group can change anything.
         return bool(late) or self.group.divides_evening(worker)
 
     def _drop(self, failed: Round) -> None:
-        """Forgets the rounds on their way after one has failed, since the later ones fail, too.
+        """Drops the rounds in flight after one has failed, since the later ones fail, too.
 
-        What local steps have learned is still in the model. If they waited, the round is due again.
+        The local steps are still in the model. If they waited for the round, it is due again.
         With `Evened`, a late round that fails loses the part of its update beyond the lead.
         """
         self.on_way.clear()
@@ -502,7 +503,7 @@ class RoundRunner:
         return round.report
 
     def _apply_oldest(self) -> WorkCoroutine[None]:
-        """Waits for the oldest round on its way, and applies it with the local steps since."""
+        """Waits for the oldest round in flight, and applies it with the local steps since."""
         worker, round = self.worker, self.on_way[0]
         waited = self._thread.waited
         if not round.work.is_completed():

@@ -1,4 +1,4 @@
-"""Orthogonalizes matrices that are sharded over a site as whole ones, each on one of its ranks.
+"""Orthogonalizes each sharded matrix of a site as a whole, on one of the site's ranks.
 
     each rank's shard of start and end --> the matrix's owner, which orthogonalizes it
     its shard of the update            <--'
@@ -30,8 +30,8 @@ class Sharded(NamedTuple):
     Args:
         p: the parameter.
         trained: this rank's shard after its local steps.
-        cells: the entries that each rank of the site is responsible for.
-        place: where this rank's part of the update goes.
+        cells: the elements that each rank of the site is responsible for.
+        place: the output tensor for this rank's part of the update.
     """
 
     p: Tensor
@@ -41,20 +41,20 @@ class Sharded(NamedTuple):
 
 
 def is_cut(p: Tensor, trained: Trained) -> bool:
-    """Returns whether a tensor is orthogonalized, and sharding has cut its matrices."""
+    """Returns whether a tensor is orthogonalized, and sharding has split its matrices."""
     sides = slice(-2 if trained.stacked else 0, None)
     cut = bool(cells_of(p)) and p.shape[sides] != trained.end.shape[sides]
     return cut and trained.coefficients.orthogonal > 0
 
 
 def shape_whole(matrices: Sequence[Sharded], site: Site, take_from: TakeFrom, leads: bool) -> None:
-    """Writes the shaped update of each matrix to its place; all ranks of the site call this.
+    """Writes each matrix's shaped update to its `place`; all ranks of the site call this.
 
     Args:
-        matrices: the same on all ranks.
-        site: this rank's.
-        take_from: overwrites a tensor with that of a rank.
-        leads: as `shaped_update` takes it.
+        matrices: the sharded matrices, the same on all ranks.
+        site: this rank's site.
+        take_from: broadcasts a tensor in place from a given rank.
+        leads: passed on to `shaped_update`.
     """
     for turn in _turns(matrices, site.size):
         like, own = turn[0].trained.end, _gathered(turn, site, take_from)
@@ -75,7 +75,7 @@ def shape_whole(matrices: Sequence[Sharded], site: Site, take_from: TakeFrom, le
 
 
 def _turns(matrices: Sequence[Sharded], ranks: int) -> Iterator[list[Sharded]]:
-    """Yields matrices of one dtype and of similar sizes, equally many for each rank."""
+    """Yields batches of matrices of one dtype and similar sizes, equally many for each rank."""
     turn: list[Sharded] = []
     for m in sorted(matrices, key=lambda m: (str(m.p.dtype), m.p.numel())):
         full = not len(turn) % ranks and (len(turn) // ranks + 1) * m.p.numel() > BLOCK
@@ -88,9 +88,9 @@ def _turns(matrices: Sequence[Sharded], ranks: int) -> Iterator[list[Sharded]]:
 
 
 def _gathered(turn: list[Sharded], site: Site, take_from: TakeFrom) -> list[Trained]:
-    """Returns those matrices of a turn that this rank owns, whole."""
+    """Gathers the shards of a batch, and returns the whole matrices that this rank owns."""
     like, own = turn[0].trained.end, slice(site.rank, None, site.size)
-    # Start and end of each. The start is rounded to the model's dtype, so that loses nothing.
+    # Each matrix's start and end. The start has the model's precision, so this loses nothing.
     wholes = [like.new_empty((2, *m.p.shape)) for m in turn[own]]
     for rank in range(site.size):
         shapes = [torch.Size((2, *(c.stop - c.start for c in m.cells[rank]))) for m in turn]

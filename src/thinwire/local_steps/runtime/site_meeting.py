@@ -1,4 +1,4 @@
-"""What the ranks of a site settle among themselves before a round, and add up after it."""
+"""Coordinates the ranks of a site before a round, and sums their counts after it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class SiteMeeting:
     """How the ranks of a site divide the work of one round. Without a meeting they divide nothing.
 
     Attributes:
-        divides_evening: whether each rank evens out only some of the matrices, for all ranks.
+        divides_evening: whether each rank orthogonalizes only some of the matrices, for all ranks.
         in_rows: whether each rank copies only its own rows for a late round. The ranks must then
             apply the round together.
         checksums: with `in_rows`, a checksum of each whole tensor if this round compares them.
@@ -40,18 +40,18 @@ class SiteMeeting:
         large: bool,
         buffers: bool,
     ) -> CommCoroutine[int]:
-        """Compares the ranks' plans for a round; no other round may be on its way.
+        """Compares the ranks' plans for a round; no other round may be in flight.
 
         Args:
             worker: this rank's worker.
             number: the round's number.
-            steps: what has happened to the model since the last round.
-            late: the local steps after which this rank would apply the round.
-            large: whether the program has made a large write on this rank.
-            buffers: whether the round moves buffers as it does parameters.
+            steps: the weight decay and the writes since the last round.
+            late: the number of local steps after which this rank would apply the round.
+            large: whether the script has made a large write on this rank.
+            buffers: whether the round treats buffers like parameters.
 
         Returns:
-            The local steps after which all ranks apply the round.
+            The number of local steps after which all ranks apply the round.
         """
         site, params = worker.site, [p for _, p in worker.named]
         plain = worker.change is None and not large
@@ -64,7 +64,7 @@ class SiteMeeting:
         if any(info["lacks"] for info in infos):
             yield from worker.gather_residual_in_site()
         self.divides_evening = plain and all(info["round"] == own["round"] for info in infos)
-        # One rank alone may have found a write, as after its own score. If the others were late
+        # A single rank may have found a write, as after its own evaluation. If the others were late
         # and it were not, their copies would differ from then on.
         late = min(int(info["round"][0]) for info in infos)
         self.in_rows = self.divides_evening and late > 0 and rows and engine
@@ -74,7 +74,7 @@ class SiteMeeting:
         return late
 
     def end_division(self) -> bool:
-        """Returns `divides_evening` and clears it: a further attempt may run on some ranks only."""
+        """Returns `divides_evening` and clears it: another attempt may run on some ranks only."""
         divided, self.divides_evening = self.divides_evening, False
         return divided
 
@@ -84,10 +84,10 @@ def report_of_site(worker: Worker, report: RoundReport) -> CommCoroutine[RoundRe
 
     It also adds up the bytes of the ranks that use the same link.
 
-    Cost: 2 steps of about a hundred bytes inside the site, and 2 among a machine's workers.
+    Cost: 2 communication steps of about 100 bytes inside the site, and 2 among a machine's workers.
     """
     crossed = yield from of_machine(worker.members, worker.stats, report.round)
-    # Sent under the finished round's number, so that nobody takes it for one of the next round.
+    # Sent under the finished round's number, so that it is not mistaken for the next round's.
     at = replace(worker.at_site, round=report.round)
     own = {**report.counts(), "crossed": crossed}
     infos = yield from all_in_site(own, worker.site, at)

@@ -1,4 +1,4 @@
-"""What a checkpoint holds, and whether it fits the run that loads it."""
+"""Saves and loads a worker's checkpoint, and checks that it fits the run that loads it."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ OPTIONAL = {
     "stats",
     "written",
 }
-"""Keys that a state may lack. Without "buffers" the model's own values count; "state" and
-"param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
-learned since the last round, which the model's own state holds."""
+"""Keys that a state may lack. Without "buffers" the model's own values are used; "state" and
+"param_groups" are in "inner", too. States of older versions count bytes from 0, and lack the local
+progress since the last round, which the model's own state holds."""
 ORIGIN = "origin"
-"""The key of a checksum of the model with which the run began; it tells runs from each other."""
+"""The key of a checksum of the run's initial model, which distinguishes runs from each other."""
 
 
 def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[str, Any]:
-    """Returns a worker's state as plain data and copies of tensors, to go on with the same numbers.
+    """Returns a worker's state as plain data and tensor copies, for a bit-identical resume.
 
     Args:
-        worker: between two rounds.
-        group: its group.
-        local: local steps since the last round began.
+        worker: the worker, between two rounds.
+        group: the worker's group.
+        local: the number of local steps since the last round began.
         copies: False returns the worker's own tensors, which its next step or round overwrites.
     """
     worker.unsent.state_saved()
@@ -68,7 +68,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     kept = budget.copier(worker.named, vars(state), inner.state) if copies else Tensor.detach
     held = dict(state.exchange_state)
     if worker.placement.is_narrowed:
-        # As the settings say, so that it loads on any card.
+        # Save it in the dtype of the settings, so that it loads on any GPU.
         held["residual"] = held["residual"].to(host.CPU).float()
     names = list(worker.spans.names)
     leads = [worker.lead.shares.get(id(p)) for _, p in worker.named]
@@ -78,7 +78,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         "inner_class": type(inner).__name__,
         "inner": copied(inner.state_dict(), kept) if copies else inner.state_dict(),
         "anchor": kept(state.anchor),
-        # The exchange's state: the residual, and what else it keeps.
+        # The exchange's state: the residual, and any other tensors that it keeps.
         "mem": {name: kept(tensor) for name, tensor in held.items()},
         "outer": {name: kept(tensor) for name, tensor in state.outer.items()},
         "round": state.round,
@@ -109,7 +109,7 @@ def _ranks_of(worker: Worker) -> tuple[int, ...]:
 
 
 def _written(worker: Worker, kept: Callable[[Tensor], Tensor]) -> dict[str, Any]:
-    """Returns the entry for what the program has written right after the last round."""
+    """Returns the state's entry for the script's writes right after the last round."""
     change = worker.change
     if change is None or worker.agreed is not change.start or not worker.ahead:
         return {}
@@ -135,27 +135,27 @@ def take_mark(inner: torch.optim.Optimizer) -> tuple[int, int] | None:
 
 
 def is_plain(saved: object) -> bool:
-    """Returns whether a state is that of a torch optimizer, and not one of `LocalSGD`."""
+    """Returns whether a state dict comes from a plain torch optimizer, rather than `LocalSGD`."""
     return (
         isinstance(saved, dict) and "format" not in saved and {"state", "param_groups"} <= {*saved}
     )
 
 
 def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
-    """Restores a worker from what `save` returned, on any rank; load the model's own state as well.
+    """Restores a worker from the result of `save`, on any rank; load the model's state as well.
 
-    Of another rank's state it takes what all ranks share, and the inner optimizer's.
+    From another rank's state it takes the parts that all ranks share, and the inner optimizer.
 
     Raises:
-        ConfigError: it was saved under other settings or for other tensors; nothing is changed.
+        ConfigError: the state was saved with other settings or tensors. Nothing is changed.
     """
     together = worker.members.resumes_together
     with _laid_out_as(worker, saved):
         own = save(worker, group, 0, copies=False)
-        # What the inner optimizer saves is in "inner", too, and only that is read.
+        # The inner optimizer's keys are in "inner", too, and only that copy is read.
         own = {name: value for name, value in own.items() if name not in own["inner"]}
         if not together and isinstance(saved, dict):
-            # The group knows whose state this is, and what of it still counts.
+            # The group knows whose state this is, and which parts of it are still valid.
             own["rank"] = saved.get("rank")
         other = together and _is_of_another_rank(saved, own)
         if other:
@@ -192,7 +192,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     )
     worker.inner_watch.decayed = {id(p): share for (_, p), share in decayed}
     worker.writes.edits.load_state_dict(saved, worker.named)
-    # Without a known skew no round would move stored shifts, and they would bias all later steps.
+    # Without a known skew no round would update stored shifts, and they would bias all later steps.
     has_shifts = worker.monitor.skew is not Skew.NONE
     worker.drift.load_state_dict(saved if has_shifts else {}, _ranks_of(worker))
     worker.forget_change()
@@ -213,7 +213,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
 def _move_to_group(worker: Worker, saved: Tensor) -> None:
     """Puts the group's model in place of the saved one, which may be many rounds older."""
     if worker.inner_watch.kept():
-        # The weights that the inner optimizer has just loaded are as old.
+        # The weights that the inner optimizer has just loaded are as old as the saved model.
         worker.write(saved)
         worker.run_coroutine(worker.broadcast_in_site())
     with worker.moving():
@@ -225,7 +225,7 @@ def _move_to_group(worker: Worker, saved: Tensor) -> None:
 
 def origin_of(worker: Worker) -> str:
     """Returns the value of `ORIGIN` for a run that begins with the weights of this worker."""
-    # Not of the anchor: it depends on how many ranks share a site. Each is a wait on a device.
+    # Not from the anchor, which depends on the site's size. Few tensors, as each synchronizes.
     ends = [local(p).detach() for _, p in (*worker.named[:4], *worker.named[-4:])]
     firsts = [t[(0,) * (t.dim() - 1)].reshape(-1)[:64] for t in ends if t.numel()]
     return f"{checksum_of([flat.read(firsts, device=worker.device)], worker.device):08x}"
@@ -239,10 +239,10 @@ def _holds(worker: Worker, anchor: Tensor) -> bool:
 
 
 def cut_for_site(worker: Worker, saved: dict[str, Any]) -> dict[str, Any] | None:
-    """Returns a state of a whole model as another rank's state of this rank's part of it.
+    """Converts the state of a whole model into "another rank's" state for this rank's part.
 
     Returns:
-        None if the state itself is of a part, or of other tensors than those that rounds move now.
+        None if the state covers only a part, or other tensors than those that rounds update now.
     """
     if any(len(t) > 4 for t in saved["tensors"]) or "layout" in saved:
         return None
@@ -319,13 +319,13 @@ def load_inner(inner: torch.optim.Optimizer, state: dict[str, Any]) -> None:
 
 
 def _first_names(worker: Worker) -> list[str]:
-    """Returns the tensors that the rounds moved when this worker was made."""
+    """Returns the names of the tensors that rounds updated when this worker was created."""
     return [name for name, _, _, part, *_ in worker.tensors if part == "parameter"]
 
 
 @contextmanager
 def _laid_out_as(worker: Worker, saved: dict[str, Any]) -> Iterator[None]:
-    """Makes rounds move the tensors that they moved when `saved` was made; undone on an error."""
+    """Switches the worker to the tensor layout of `saved`; an error in the block undoes that."""
     names = _first_names(worker)
     if isinstance(saved, dict):
         names = saved.get("layout", names)
@@ -339,8 +339,8 @@ def check(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> Non
     """Checks that a saved state fits this worker.
 
     Args:
-        saved: what `save` returned then.
-        own: what it would return now.
+        saved: the saved result of `save`.
+        own: the result of `save` for this worker now.
         exchange: the run's exchange; it knows which fields its state has.
 
     Raises:
@@ -364,7 +364,7 @@ def check(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> Non
 
 
 def _round_state(saved: dict[str, Any], device: torch.device) -> RoundState:
-    """Returns a copy of the saved round state: rounds overwrite it."""
+    """Returns a copy of the saved round state, since rounds overwrite their state."""
     return RoundState(
         anchor=_at_home(saved["anchor"], device),
         exchange_state={name: _at_home(tensor, device) for name, tensor in saved["mem"].items()},

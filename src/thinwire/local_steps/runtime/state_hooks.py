@@ -19,11 +19,11 @@ T = TypeVar("T")
 class HookOfOneModel(Generic[T]):
     """A hook of one module; it does nothing in a copy of the module or after unpickling.
 
-    There a callable replaces it that accepts any arguments, and needs no thinwire.
+    In a copy it is replaced by a callable that accepts any arguments, and does not need thinwire.
     """
 
     def __init__(self, agreed: T) -> None:
-        # The optimizer must be freed when the program drops it, though the model lives on.
+        # The optimizer must be freed when the script drops it, though the model lives on.
         self._agreed = ref(agreed)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
@@ -34,7 +34,7 @@ class HookOfOneModel(Generic[T]):
 
 
 class StateHook(HookOfOneModel[Reads]):
-    """Replaces tensors in a module's `state_dict` by those that all workers agree on."""
+    """Replaces the tensors in a module's `state_dict` with copies from the global model."""
 
     def __init__(self, agreed: Reads) -> None:
         super().__init__(agreed)
@@ -59,7 +59,7 @@ class StateHook(HookOfOneModel[Reads]):
         for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
             held = state.get(prefix + name)
             if tensor is None or held is None or held is tensor or id(tensor) in self._live:
-                # With keep_vars=True the program asks for the parameters themselves.
+                # With keep_vars=True the script asks for the parameters themselves.
                 continue
             copied = self._made.get(id(tensor))
             if copied is None and (copied := agreed.of(tensor, self._buffers)) is not None:
@@ -73,7 +73,7 @@ class BeforeLoadHook(HookOfOneModel[Loads]):
     """Lets `Loads` know that a module's state is about to be loaded."""
 
     def __call__(self, module: nn.Module, *_: Any) -> None:
-        """Passes it on."""
+        """Calls `Loads.model_is_loaded` for the module."""
         if (agreed := self._agreed()) is not None:
             agreed.model_is_loaded(module)
 
@@ -82,6 +82,6 @@ class AfterLoadHook(HookOfOneModel[Loads]):
     """Lets `Loads` know that a module's state was loaded."""
 
     def __call__(self, module: nn.Module, _: Any) -> None:
-        """Passes it on."""
+        """Calls `Loads.model_loaded` for the module."""
         if (agreed := self._agreed()) is not None:
             agreed.model_loaded(module)

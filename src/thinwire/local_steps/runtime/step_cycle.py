@@ -7,8 +7,8 @@
 An optimizer's closure runs in `IN_OPTIMIZER`. The states in brackets exist only with a wrapper such
 as Lookahead. The global model may be swapped in for a while, but never for an update.
 
-torch calls no hook when a step raises. So a step that hooks have begun names the call that runs it,
-and is abandoned as soon as somebody asks for the state after that call has ended.
+torch calls no hook when a step raises. So a step that hooks have begun records the call that runs
+it, and is abandoned as soon as the state is read after that call has ended.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class StepState(Enum):
 
 
 class Weights(Enum):
-    """What thinwire has put into the parameters."""
+    """Which weights the parameters hold: this worker's own, or the global model."""
 
     OWN = auto()
     GLOBAL = auto()
@@ -56,7 +56,7 @@ class StepCycle:
     """The state of one optimizer's step. Only its methods change it.
 
     Attributes:
-        steps: how often the inner optimizer has stepped.
+        steps: the number of steps that the inner optimizer has taken.
         on_abandoned: callbacks that run once a step is known to have ended by an exception.
     """
 
@@ -72,13 +72,13 @@ class StepCycle:
 
     @property
     def state(self) -> StepState:
-        """The present state."""
+        """The current state of the step."""
         self.notice_exception()
         return self._state
 
     @property
     def is_stepping(self) -> bool:
-        """Whether an optimizer or its wrapper is at work on the parameters."""
+        """Whether an optimizer or its wrapper is currently updating the parameters."""
         return self.state not in (StepState.BETWEEN, StepState.IDLE)
 
     def notice_exception(self, new_call: Call | None = None) -> None:
@@ -100,7 +100,7 @@ class StepCycle:
     # The inner optimizer.
 
     def optimizer_begins(self, call: Call | None = None) -> None:
-        """Begins its step. Without a `call`, the caller must `abandon` one that fails."""
+        """Begins the inner optimizer's step. Without `call`, the caller must `abandon` on error."""
         if self._state is StepState.IN_OPTIMIZER:
             self._nested_calls += 1
             return
@@ -108,13 +108,13 @@ class StepCycle:
         self._call = call
 
     def optimizer_ends(self) -> bool:
-        """Ends its step, and returns whether that ends a local step.
+        """Ends the inner optimizer's step, and returns whether that ends a local step.
 
         Raises:
-            ConfigError: it has updated the global model.
+            ConfigError: the optimizer stepped while the parameters held the global model.
         """
         if self._state is not StepState.IN_OPTIMIZER:
-            return False  # It has only created its state.
+            return False  # The optimizer has only initialized its state.
         if self._nested_calls:
             self._nested_calls -= 1
             return False
@@ -124,7 +124,7 @@ class StepCycle:
         self.steps += 1
         return not self._has_wrapper
 
-    # A wrapper around it, and steps that are only counted.
+    # A wrapper around the inner optimizer, and steps that are only counted.
 
     def wrapper_begins(self) -> None:
         """Begins the step of a wrapper."""
@@ -132,7 +132,7 @@ class StepCycle:
         self._return_to(StepState.IN_WRAPPER)
 
     def wrapper_ends(self) -> bool:
-        """Ends that step, also after an exception; returns whether the inner one has stepped."""
+        """Ends a wrapper's step, even after an error; returns whether the inner one stepped."""
         has_stepped = self.state is StepState.AFTER_INNER
         self._has_wrapper = False
         self._return_to(StepState.BETWEEN)
@@ -143,7 +143,7 @@ class StepCycle:
         self._return_to(StepState.IDLE)
 
     def idling_ends(self) -> None:
-        """Ends that."""
+        """Stops counting the steps of other ranks."""
         self._return_to(StepState.BETWEEN)
 
     # The weights.
