@@ -1,11 +1,11 @@
-"""What a joined machine keeps on its own disk, so that it returns with little traffic.
+"""A joined machine's cache on its own disk, which lets it rejoin with little traffic.
 
-That is one model checkpoint, and the updates of the rounds since, under the names that they have in
-the run's store. The checkpoint is renewed when these updates weigh as much as a model. So the cache
+It holds one model checkpoint and the updates of the rounds since, under the names that they have in
+the run's store. The checkpoint is renewed when these updates are as large as a model. So the cache
 holds up to two models in float32, and three while it is renewed.
 
-Nothing in it is trusted. A chunk counts only if it has the checksum of its index, an index only if
-the run has the manifest that it follows, and an update only if the run's manifest names it.
+Nothing in it is trusted. A chunk is used only if it matches the checksum in its index, an index
+only if the run has the manifest that it follows, and an update only if the run's manifest names it.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from thinwire.local_steps.store_rounds.chunks import CheckpointIndex, ModelCopy
 
 
 class DiskCache:
-    """The cache of one machine in one run. A disk that fails only ends it, with one warning.
+    """The cache of one machine in one run. A disk error only disables it, with one warning.
 
     Args:
-        store: holds its objects.
+        store: the store that holds the cached objects.
         run: the run's fingerprint.
     """
 
@@ -64,7 +64,7 @@ class DiskCache:
         return []
 
     def put(self, name: str, data: Bytes) -> None:
-        """Stores an object, in place of any other of that name."""
+        """Stores an object, replacing any other object with that name."""
         if not self._is_off:
             with self._failing_softly():
                 if not self.store.create_of(name, (data,)):
@@ -78,7 +78,7 @@ class DiskCache:
             self.store.remove([name])
 
     def checkpoint(self) -> CheckpointIndex | None:
-        """Returns the index of its newest checkpoint whose chunks have all been written."""
+        """Returns the index of the newest cached checkpoint whose chunks have all been written."""
         for round in reversed(numbers(self.names("state"))):
             if index := CheckpointIndex.read(self.get(f"state/{round}"), self._run, round):
                 return index
@@ -93,7 +93,7 @@ class DiskCache:
         self.commit(copy.index)
 
     def commit(self, index: CheckpointIndex) -> None:
-        """Makes a checkpoint whose chunks are there the only one, and removes the rounds before."""
+        """Commits a fully written checkpoint, and removes other checkpoints and earlier rounds."""
         self.put(f"state/{index.round}", index.to_bytes())
         if self._is_off:
             return
@@ -106,29 +106,29 @@ class DiskCache:
             self._remove_folders([folder for folder in folders if folder != index.folder])
 
     def frames(self, round: int) -> dict[int, bytes]:
-        """Returns the updates that it has of a round, by machine."""
+        """Returns the cached updates of a round, by machine."""
         ranks = numbers(self.names(f"rounds/{round}"))
         found = {rank: self.get(frame_name(round, rank)) for rank in ranks}
         return {rank: frame for rank, frame in found.items() if frame}
 
     def add_round(self, round: int, frames: dict[int, bytes]) -> None:
-        """Stores the updates that count in a round."""
+        """Stores the updates that a round has included."""
         for rank, frame in frames.items():
             self.put(frame_name(round, rank), frame)
 
     def first_missing_round(self, round: int) -> int:
-        """Returns the first round, from this one on, of which it has no updates."""
+        """Returns the first round, from `round` on, for which no updates are cached."""
         kept = set(numbers(self.names("rounds")))
         while round in kept:
             round += 1
         return round
 
     def turn_off(self) -> None:
-        """Stores nothing more; a checkpoint that is being saved is left incomplete."""
+        """Stops all further writes; a checkpoint that is being saved is left incomplete."""
         self._is_off = True
 
     def clear(self) -> None:
-        """Removes all that it holds."""
+        """Removes all cached objects."""
         with suppress(OSError):
             inside = [f"{top}/{name}" for top in ("pieces", "rounds") for name in self.names(top)]
             self._remove_folders([*inside, "state", "pieces", "rounds"])

@@ -1,4 +1,4 @@
-"""Model checkpoints in a store: writes and reads them, and removes what no worker needs."""
+"""Writes and reads model checkpoints in a store, and removes objects that no worker needs."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ from thinwire.local_steps.worker.worker import Worker
 from thinwire.local_steps.worker.writes import is_quantized
 
 CHECKPOINTS_KEPT = 2
-"""Model checkpoints that are kept, together with the frames since the oldest of them."""
+"""The number of model checkpoints to keep, together with the frames since the oldest of them."""
 MIN_FROZEN_BUFFER_ENTRIES = 4096
-"""A buffer of at least this size is stored with the frozen parameters, until it changes."""
+"""A buffer with at least this many elements is stored with frozen parameters, until it changes."""
 MAX_BUFFER_BYTES_EVERY_ROUND = 1 << 20
 """Buffers that change are stored in every round if together they are at most this large."""
 MIN_BASE_BYTES = 1 << 16
 MIN_BASE_SHARE = 0.1
-"""Frozen tensors are a base if they have so many bytes, and this share of a model checkpoint's.
-Less, such as a table of positions, is stored with the model."""
+"""Frozen tensors count as a base model if they exceed `MIN_BASE_BYTES` and this share of a model
+checkpoint's size. Smaller ones, such as a table of positions, are stored with the model."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,7 +72,7 @@ def read_state(
 
     Args:
         number: the checkpoint's round.
-        like: has the shapes that the checkpoint must have.
+        like: a state with the shapes that the checkpoint must have.
         run: the run's fingerprint.
     """
     host.make_room()
@@ -101,7 +101,7 @@ def read_state(
 def _read_chunks(
     index: CheckpointIndex | None, like: StateTransfer
 ) -> StoreCoroutine[tuple[ReceivedState, bytes]]:
-    """Returns a checkpoint in chunks, and its statistics; raises a FrameError if it is damaged."""
+    """Reads a chunked checkpoint and its statistics; raises a FrameError if it is damaged."""
     vectors = {name: host.empty(len(like.anchor)) for name in long_vectors(like.anchor, like.outer)}
     if index is None or not index.fits(vectors):
         raise FrameError("its index is damaged, or describes another model")
@@ -139,7 +139,7 @@ class Checkpoints:
         untrained = self._untrained_tensors(worker)
         least = max(MIN_BASE_BYTES, MIN_BASE_SHARE * 4 * worker.whole_spans.d)
         self.has_base = bool(run.get("notes")) and self.frozen_bytes(worker) > least
-        # To follow a base's changes would read all of it from its GPU, again and again.
+        # Tracking a base model's changes would read all of it from the GPU, again and again.
         self._initial = {
             name: (t.dtype, _checksum(t))
             for name, t in untrained.items()
@@ -204,7 +204,7 @@ class Checkpoints:
         yield self._create_rest(worker)
 
     def frozen_bytes(self, worker: Worker) -> int:
-        """Returns the size of what `frozen` returns."""
+        """Returns the size in bytes of the tensors that `frozen` returns."""
         return sum(t.nbytes for t in self._untrained_tensors(worker).values() if _is_frozen(t))
 
     def frozen(self, worker: Worker) -> dict[str, Tensor]:
@@ -213,7 +213,7 @@ class Checkpoints:
         return self._whole.with_whole_shards(frozen) if frozen else {}
 
     def frozen_as_in_run(self, worker: Worker) -> tuple[dict[str, Tensor], bool]:
-        """Returns those of `frozen` that are here in the run's dtype, and whether all are."""
+        """Returns the `frozen` tensors that are loaded in the run's dtype, and whether all are."""
         dtypes = {name: f"torch.{each.dtype}" for name, each in frozen_in(self._run).items()}
         frozen = self.frozen(worker)
         held = {
@@ -274,13 +274,13 @@ class Checkpoints:
         for name in tensors.keys() - self._changed:
             tensor = tensors[name]
             dtype, checksum = self._initial.get(name, (None, None))
-            # A script may cast its base, or merge its adapters into a new one, before it saves.
+            # A script may cast its base model, or merge adapters into a new one, before it saves.
             is_followed = tensor.dtype == dtype or not _is_frozen(tensor)
             if is_followed and _checksum(tensor) != checksum:
                 self._changed.add(name)
 
     def _create_rest(self, worker: Worker) -> Create:
-        """Returns the call that stores what an export needs besides `state/` and `frozen/`."""
+        """Returns the call that stores the data for an export besides `state/` and `frozen/`."""
         untrained = self._untrained_tensors(worker)
         own = {n: t for n, t in untrained.items() if n in self._changed or not _is_frozen(t)}
         # Local steps during an overlapped round have changed the model's statistics, so the
@@ -330,7 +330,7 @@ def _module_of(worker: Worker) -> nn.Module | None:
 
 
 def trains_a_mirror(worker: Worker) -> bool:
-    """Returns whether the worker's tensors stand for those of another model, as under ZeRO-3."""
+    """Returns whether the worker's tensors mirror another model's tensors, as under ZeRO-3."""
     return _original_module(worker) is not _module_of(worker)
 
 
@@ -373,7 +373,7 @@ def _checksum(tensor: Tensor) -> int:
 def _to_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Returns the tensors on the host; tied ones stay tied, and so are stored once."""
     unique = {id(t): t for t in tensors.values()}
-    # Not into pinned memory, which rounds need and torch never gives back.
+    # Not into pinned memory, which rounds need and torch never releases.
     moved = {key: t.detach().to(host.CPU) for key, t in unique.items()}
     return {name: moved[id(t)] for name, t in tensors.items()}
 

@@ -1,14 +1,14 @@
-"""Join mode's model checkpoints: chunks with checksums, so that only those travel that differ.
+"""Join mode's model checkpoints: chunks with checksums, so that only differing chunks are sent.
 
     pieces/120.5e0c1d2f/list   the index of a checkpoint before round 120; it is written first
     pieces/120.5e0c1d2f/17     chunk 17, as raw values
     state/120                  the index again, once all chunks are there
-    frozen/1c9e…/3             piece 3 of a frozen tensor, whose name gives the folder's
+    frozen/1c9e…/3             piece 3 of a frozen tensor, whose name determines the folder
     frozen/list                the frozen tensors' names, shapes and checksums, once all are there
 
-A folder is named by its content, so a broken upload continues where it stopped, whoever resumes it.
-A chunk has its tensor's own dtype if that loses nothing, as before the first round. Later the
-global model has float32's precision, which replicas need to stay bit-identical.
+A folder is named by its content, so an interrupted upload continues where it stopped, whoever
+resumes it. A chunk has its tensor's own dtype if that is lossless, as before the first round. Later
+the global model has float32 precision, which replicas need to stay bit-identical.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from thinwire.local_steps.runtime.catch_up import ReceivedState, StateTransfer
 MIN_ENTRIES = 1 << 18
 MAX_ENTRIES = 1 << 22
 CHUNKS = 64
-"""A model has about so many chunks, as far as these limits for one chunk allow."""
+"""The target number of chunks per model, within the limits `MIN_ENTRIES` and `MAX_ENTRIES`."""
 FROZEN_ENTRIES = 1 << 22
-"""The most entries in a piece of a frozen tensor."""
+"""The maximum number of elements in a piece of a frozen tensor."""
 ANCHOR = "anchor"
 INDEX_PREFIX = b'{"chunks"'
 FROZEN_INDEX = "frozen/list"
@@ -46,7 +46,7 @@ Vectors = dict[str, Tensor]
 
 
 class Chunk(NamedTuple):
-    """Entries `low` to `high` of one vector, as values of a dtype."""
+    """Elements `low` to `high` of one vector, stored as values of `dtype`."""
 
     vector: str
     low: int
@@ -56,20 +56,20 @@ class Chunk(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of its object."""
+        """The size in bytes of the chunk's stored object."""
         return (self.high - self.low) * (2 if self.dtype in _NARROW else 4)
 
     def encode(self, vectors: Vectors) -> Bytes:
-        """Returns what its object would hold if the checkpoint were of these vectors."""
+        """Returns the bytes of this chunk's range of `vectors`, in the chunk's dtype."""
         values = vectors[self.vector][self.low : self.high]
         return host.bytes_of(values.to(_NARROW.get(self.dtype, torch.float32)))
 
     def is_in(self, data: Bytes | None) -> bool:
-        """Returns whether these are its bytes."""
+        """Returns whether `data` matches this chunk's size and checksum."""
         return data is not None and len(data) == self.nbytes and _checksum(data) == self.checksum
 
     def write(self, data: Bytes, vectors: Vectors) -> None:
-        """Writes its bytes into the vectors."""
+        """Decodes `data` into this chunk's range of `vectors`."""
         values = as_tensor(data).view(_NARROW.get(self.dtype, torch.float32))
         vectors[self.vector][self.low : self.high] = values
 
@@ -79,7 +79,7 @@ def _checksum(data: Bytes) -> str:
 
 
 def chunks_of(vectors: Vectors, sizes: Sequence[int], dtypes: Sequence[str]) -> tuple[Chunk, ...]:
-    """Cuts vectors at the borders of their tensors, and computes each chunk's checksum.
+    """Splits vectors into chunks at tensor boundaries, and computes each chunk's checksum.
 
     Example:
         >>> model = {ANCHOR: torch.tensor([1.0, 2.0, 0.1])}
@@ -118,9 +118,9 @@ class CheckpointIndex:
     Args:
         run: the run's fingerprint.
         round: the number of rounds that were done.
-        after: the `digest` of the last one's manifest; None if there is none.
-        chunks: of all vectors.
-        head: the frames with all that is small: history, other outer state, running statistics.
+        after: the `digest` of the last round's manifest; None if there is none.
+        chunks: the chunks of all vectors.
+        head: the frames with all small data: history, other outer state and running statistics.
     """
 
     run: int
@@ -131,17 +131,17 @@ class CheckpointIndex:
 
     @cached_property
     def folder(self) -> str:
-        """Where its chunks are."""
+        """The folder that holds the checkpoint's chunks."""
         content = json.dumps([self.run, self.after, self.chunks]).encode()
         return f"pieces/{self.round}.{sha256(content).hexdigest()[:8]}"
 
     @property
     def nbytes(self) -> int:
-        """The size of all its chunks."""
+        """The total size of the checkpoint's chunks in bytes."""
         return sum(chunk.nbytes for chunk in self.chunks)
 
     def to_bytes(self) -> bytes:
-        """Returns what `read` takes: a line of JSON, the head, and a CRC-32 of both."""
+        """Serializes the index for `read`: a line of JSON, the head, and a CRC-32 of both."""
         fields = {"chunks": self.chunks, "run": self.run, "round": self.round, "after": self.after}
         body = json.dumps(fields, separators=(",", ":")).encode() + b"\n" + self.head
         return body + crc32(body).to_bytes(4, "little")
@@ -161,7 +161,7 @@ class CheckpointIndex:
         return CheckpointIndex(run, round, fields["after"], chunks, head)
 
     def fits(self, vectors: Vectors) -> bool:
-        """Returns whether its chunks cover exactly these vectors."""
+        """Returns whether the checkpoint's chunks cover exactly these vectors."""
         ends = dict.fromkeys(vectors, 0)
         for chunk in self.chunks:
             if ends.get(chunk.vector) != chunk.low:
@@ -184,7 +184,7 @@ class CheckpointIndex:
 
 
 def long_vectors(anchor: Tensor, outer: Mapping[str, Tensor]) -> Vectors:
-    """Returns those tensors of a round state that are stored in chunks."""
+    """Returns the vectors that are stored in chunks: the anchor, and outer state of its size."""
     alike = (n for n, t in outer.items() if t.shape == anchor.shape and t.dtype == anchor.dtype)
     return {ANCHOR: anchor, **{name: outer[name] for name in alike}}
 
@@ -195,8 +195,8 @@ class ModelCopy:
 
     Args:
         run, round, after, head: as in `CheckpointIndex`.
-        vectors: the copy.
-        sizes, dtypes: of the model's tensors.
+        vectors: the copied model and outer state.
+        sizes, dtypes: the size and dtype of each of the model's tensors.
     """
 
     run: int
@@ -209,13 +209,13 @@ class ModelCopy:
 
     @cached_property
     def index(self) -> CheckpointIndex:
-        """Its index; the first call reads the whole model."""
+        """The copy's checkpoint index; the first access reads the whole model."""
         chunks = chunks_of(self.vectors, self.sizes, self.dtypes)
         return CheckpointIndex(self.run, self.round, self.after, chunks, self.head)
 
 
 def frozen_pieces(name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
-    """Yields the name of each object of a frozen tensor, with a view of its entries."""
+    """Yields the name of each object of a frozen tensor, with a view of its elements."""
     folder = sha256(unwrapped_name(name).encode()).hexdigest()[:16]
     for number, piece in enumerate(piecewise.pieces(tensor, FROZEN_ENTRIES)):
         yield f"frozen/{folder}/{number}", piece
@@ -231,7 +231,7 @@ def write_piece(data: Bytes | None, piece: Tensor) -> bool:
 
 
 def frozen_index(tensors: Mapping[str, Tensor]) -> bytes:
-    """Returns what `FROZEN_INDEX` holds; a tied tensor is stored under the first of its names."""
+    """Serializes the `FROZEN_INDEX` object; a tied tensor is stored under its first name."""
     entries: dict[int, dict[str, Any]] = {}
     for name, tensor in tensors.items():
         if id(tensor) not in entries:

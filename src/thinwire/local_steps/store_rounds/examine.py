@@ -1,4 +1,4 @@
-"""Tests what a run needs from a store: permissions, conditional writes and speed."""
+"""Tests a store's permissions, conditional writes and speed, all of which a run needs."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ MAX_OBJECT_BYTES = 1 << 24
 
 
 def examine(store: Store, now: Callable[[], float]) -> dict[str, Any]:
-    """Returns what a store permits and how fast it is, and removes what it has written there.
+    """Tests a store's permissions and speed, and removes the test objects afterwards.
 
     Args:
-        store: where a run is to be kept. A run that is already there is not affected.
+        store: the store to test. A run that is already there is not affected.
         now: a clock that returns seconds.
 
     Returns:

@@ -1,4 +1,4 @@
-"""`Bucket`: workers that share no network, only a bucket or a folder."""
+"""`Bucket`: workers that share no network, only an object store or a folder."""
 
 from __future__ import annotations
 
@@ -22,27 +22,26 @@ R = TypeVar("R")
 
 
 class Bucket(BucketProtocol):
-    """A group whose workers meet in a bucket or a shared folder: `LocalSGD(group=...)`.
+    """A group whose workers meet in an object store or a shared folder: `LocalSGD(group=...)`.
 
-    Each worker writes its update there as one object a round and reads those of the others. No
-    worker needs an address, an open port or a server. Workers may lag, die, return and join at any
-    time. Leave out `exchange=`, or give `Auto()` or `Gather()`: in a bucket both gather.
+    In each round, every worker writes its update there as one object, and reads the other workers'
+    updates. No worker needs an address, an open port or a server. Workers may lag, die, return and
+    join at any time. Omit `exchange=`, or pass `Auto()` or `Gather()`; both all-gather here.
 
     Args:
-        where: a folder that all workers see, or a URL of fsspec such as "s3://bucket/run";
-            docs/reference/compatibility.md lists the stores that were tried.
-            Each run needs its own.
+        where: a folder that all workers see, or an fsspec URL such as "s3://bucket/run". Each run
+            needs its own. docs/reference/compatibility.md lists the stores that were tested.
             "thinwire://HOST:PORT" is the port of `thinwire run --listen`, and needs `key`.
-        rank: this worker's number, from 0 to N - 1; the same when it returns.
-        N: the most workers that the run can have. Not all of them need to be there.
+        rank: this worker's index, from 0 to N - 1. A restarted worker must use the same rank.
+        N: the maximum number of workers in the run. Not all of them need to be present.
         wait: seconds after which a round proceeds without workers that have written nothing. Their
             updates count in the next round. None always waits for all N.
-        every: rounds from one model checkpoint in the store to the next. A worker that joins reads
-            the newest checkpoint and the updates since.
-        options: for fsspec, such as {"key": ..., "secret": ..., "endpoint_url": ...}. Without them
-            it finds credentials as usual. They are never stored or logged.
-        key: a key file, which `thinwire key` makes and all workers need: then nobody without it can
-            read what is in the bucket, nor change the model.
+        every: the number of rounds between model checkpoints in the store. A worker that joins
+            reads the newest checkpoint and the updates since.
+        options: fsspec options, such as {"key": ..., "secret": ..., "endpoint_url": ...}. Without
+            them fsspec finds credentials as usual. They are never stored or logged.
+        key: a key file from `thinwire key`, which all workers need. Nobody without it can then read
+            the stored objects or change the model.
         patience: the timeout, in seconds, for a store that fails or is unreachable. After it, the
             worker raises a `TransportError`.
 
@@ -85,11 +84,11 @@ class Bucket(BucketProtocol):
         return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
-        """Makes the calls to the store that a coroutine asks for, and returns its result."""
+        """Executes the store calls that a coroutine requests, and returns its result."""
         return self._driver.drive(coroutine)
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
-        """Adds this worker to the run; it then holds the run's newest model."""
+        """Adds this worker to the run, and loads the run's newest model into it."""
         if self.rank == 0:
             log_encryption(self._driver.store)
         yield from super().joining(worker)
@@ -104,6 +103,6 @@ class Bucket(BucketProtocol):
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
-        # A program that leaves because its store has failed would wait for it once more.
+        # A script that leaves because its store has failed would wait for the store once more.
         if not self._driver.failed:
             super().leave(worker)

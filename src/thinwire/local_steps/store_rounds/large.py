@@ -27,10 +27,10 @@ PIECE = 1 << 24
 """The size of a piece in bytes. Pieces are larger if there would be more than `MAX_PIECES`."""
 MAX_PIECES = 64
 UPDATE_PIECE = 1 << 26
-"""The same for an update in join mode. Each piece waits for a round trip, so these are larger."""
+"""The piece size in bytes of a join-mode update, which is larger as each piece is a round trip."""
 MAX_UPDATE_PIECES = 1 << 16
 Progress = Callable[[int, int], None]
-"""Gets the bytes that have crossed the link, and those of the whole transfer."""
+"""A callback that receives the bytes transferred so far, and the total bytes of the transfer."""
 _UPDATE_PREFIX = re.compile(r"rounds/\d+/\d+\.[0-9a-f]{8}-")
 INDEX_PREFIX = b'{"pieces"'
 """The first bytes of an index. No frame and no archive begins with them."""
@@ -79,7 +79,7 @@ def create_update(name: str, data: bytes, on_progress: Progress) -> StoreCorouti
 def get_updates(
     names: Sequence[str], on_progress: Progress = lambda done, total: None
 ) -> StoreCoroutine[list[bytes | None]]:
-    """Like `Get`, also for what `create_update` has stored; b"" if a piece is missing."""
+    """Like `Get`, but also reassembles objects from `create_update`; b"" if a piece is missing."""
     objects: list[bytes | None] = list((yield Get(tuple(names))))
     indices = {at: _update_pieces(data) for at, data in enumerate(objects) if _is_index(data)}
     total = sum(size for _, size in indices.values())

@@ -1,12 +1,12 @@
-"""How a round is decided: its manifest names the updates that count, and is created once.
+"""Decides rounds: a round's manifest lists the included updates, and is created only once.
 
-The first worker in rank order writes the manifest when the updates of all expected workers are
-there. If it does not, others do, and after `wait` seconds with the updates that are there. The
-store refuses a second manifest. So all workers apply the same updates, without a vote.
+The first worker in rank order writes the manifest once the updates of all expected workers have
+arrived. If it does not, others do, and after `wait` seconds they use the updates that have arrived.
+The store rejects a second manifest. So all workers apply the same updates, without a vote.
 
 A worker that was too late for a round posts at once in the next one, whose other workers have only
-begun their local steps. So it waits for as long as those take, and then `wait` seconds more. All
-begin the round after it together, and no clocks are compared.
+begun their local steps. So it waits for as long as those steps take, and then `wait` seconds more.
+All workers then begin the following round together, and no clocks are compared.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ from thinwire.local_steps.store_rounds.site import WholeWorker
 from thinwire.local_steps.worker.worker import Worker
 
 TURN_DELAY = 5.0
-"""Seconds after which the next worker in rank order does what the one before it has not done."""
+"""Seconds after which the next worker in rank order takes over a task from the one before it."""
 POLL_FRACTION = 0.15
-"""A worker that waits pauses for this fraction of the time waited so far."""
+"""A waiting worker pauses between polls for this fraction of the time waited so far."""
 Frames = dict[int, bytes]
 """The objects that workers have posted in a round, by rank."""
 
@@ -64,19 +64,19 @@ class ModelLost(ConfigError):
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """What a worker was given, and has found out about its store.
+    """A worker's arguments, and the properties that it has discovered about its store.
 
     Args:
-        place: the store, for errors.
-        rank: this worker.
-        N: the most workers of the run.
+        place: the store's name, for error messages.
+        rank: this worker's rank.
+        N: the maximum number of workers in the run.
         wait: seconds after which a round continues without silent workers; None for never.
-        timeout: seconds for which a run that is gone, or rank 0, is waited for.
-        checkpoint_interval: rounds from one model checkpoint to the next.
+        timeout: seconds to wait for a run that has disappeared, or for rank 0.
+        checkpoint_interval: the number of rounds between model checkpoints.
         exclusive: whether the store refuses to create an object twice. If not, rank 0 alone writes
             manifests.
         run: the run's fingerprint.
-        noun: what the log calls a worker.
+        noun: the log's word for a worker, such as "rank" or "machine".
     """
 
     place: str
@@ -114,46 +114,46 @@ class CheckpointSource(Protocol):
 
 
 class RoundPolicy(Protocol):
-    """What a protocol adds to the decision of a round."""
+    """The hooks through which a protocol customizes how a round is decided."""
 
     waits_for_transfers: bool
-    """Whether the timeout of a round starts anew after each transfer."""
+    """Whether the timeout of a round restarts after each transfer."""
 
     def get_updates(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
-        """Returns these objects of a round."""
+        """Reads the named objects of a round; None for each one that is missing."""
 
     def before_replay(self, round: int) -> StoreCoroutine[Frames | StoredCheckpoint]:
-        """Returns the frames of a missed round that are at hand, or a cheaper checkpoint."""
+        """Returns the locally available frames of a missed round, or a cheaper checkpoint."""
 
     def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
-        """Does what is due amid a wait; returns whether a silent worker is busy with a transfer."""
+        """Runs periodic work during a wait; returns whether a silent worker is transferring."""
 
     def holds_back(self) -> bool:
         """Returns whether a round that is complete must still wait."""
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
-        """Returns whom to wait for, given the known ranks and the seconds waited."""
+        """Returns the ranks to wait for, given the known ranks and the seconds waited."""
 
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
         """Raises an error if a round with just these frames must not take place."""
 
     def compatible(self, round: int, frames: Frames) -> Frames:
-        """Returns the frames that can count in one round together; at least one."""
+        """Returns the frames that can be included in one round together; at least one."""
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
-        """Returns a new manifest with all else that the workers must agree on."""
+        """Returns a new manifest, extended by any other fields that workers must agree on."""
 
 
 class _Timers:
-    """What is due when in one wait for a round; all times count from its start.
+    """The deadlines during one wait for a round, in seconds from the start of the wait.
 
     Args:
         wait: seconds after which the round continues without silent workers; None for never.
-        extra: seconds before these begin to count.
+        extra: additional seconds before `wait` begins to count.
 
     Attributes:
-        deadline: when that is.
-        reminder: when the log next says whom the worker waits for.
+        deadline: the time at which the round continues without silent workers.
+        reminder: the time at which the log next lists the workers that are being waited for.
     """
 
     def __init__(self, wait: float | None, extra: float) -> None:
@@ -165,7 +165,7 @@ class _Timers:
         self.restart(extra)
 
     def restart(self, time: float) -> None:
-        """Counts the timeout from this time on, unless it ends later anyway."""
+        """Restarts the timeout at `time`, unless it would end later anyway."""
         self.deadline = max(self.deadline, math.inf if self._wait is None else time + self._wait)
         self.reminder = max(self.reminder, time + (self._wait or DEFAULT_WAIT) / 2)
 
@@ -192,13 +192,13 @@ class _Timers:
 
 
 class Manifests:
-    """One worker's part in deciding rounds.
+    """Reads and writes the round manifests for one worker.
 
     Attributes:
         last: the manifest of the last round that the worker has applied, if it is known.
-        left: the ranks that had left when it last listed a round's folder.
-        visibility_timeout: seconds for which it waits for an object that should be there.
-        waited_ms: for each rank, the milliseconds for which it has waited for that one.
+        left: the ranks that had left when the worker last listed a round's folder.
+        visibility_timeout: seconds to wait for an object that should exist.
+        waited_ms: the milliseconds that the worker has waited for each rank.
     """
 
     def __init__(
@@ -231,9 +231,9 @@ class Manifests:
         """Returns the decision of the worker's round; None if the round is still open.
 
         Args:
-            worker: may be behind.
+            worker: the worker, which may be behind.
             may_be_lost: whether to consider that the store has lost the round's manifest.
-            policy: of the worker's protocol.
+            policy: the hooks of the worker's protocol.
         """
         text = yield from get(f"lists/{worker.round}")
         if text is None and not (may_be_lost and (yield from _run_is_past(worker.round))):
@@ -248,14 +248,14 @@ class Manifests:
     def decide(
         self, worker: Worker, frames: Frames, took: float, extra: float, policy: RoundPolicy
     ) -> StoreCoroutine[Decision]:
-        """Waits for the manifest of the worker's round, or writes it.
+        """Waits for the manifest of the worker's round, or writes it; returns the decision.
 
         Args:
-            worker: has posted.
-            frames: its own, if the store has taken it.
-            took: seconds that its local steps take.
-            extra: seconds that it waits for the others beyond `wait`.
-            policy: of the worker's protocol.
+            worker: the worker, which has posted its update.
+            frames: the worker's own frame, if the store has accepted it.
+            took: the seconds that the worker's local steps take.
+            extra: the seconds to wait for the others in addition to `wait`.
+            policy: the hooks of the worker's protocol.
 
         Raises:
             TransportError: only rank 0 may write the manifest, and has not for `timeout` seconds.
@@ -377,10 +377,10 @@ class Manifests:
     def _collect(
         self, worker: Worker, manifest: RoundManifest | None, frames: Frames, policy: RoundPolicy
     ) -> StoreCoroutine[Decision]:
-        """Reads a round that is over.
+        """Reads the manifest and frames of a finished round.
 
         Raises:
-            ConfigError: one of its objects stays missing or damaged, and no checkpoint is later.
+            ConfigError: an object stays missing or damaged, and there is no later checkpoint.
         """
         config = self._config
         round = worker.round
@@ -440,7 +440,7 @@ class Manifests:
         objects: Sequence[bytes | None],
         counts: Callable[[int, bytes], bool] = lambda rank, frame: True,
     ) -> Frames:
-        """Returns those of these ranks' objects that are there, are intact, and count."""
+        """Returns, by rank, the objects that exist, are intact, and are accepted by `counts`."""
         intact = {}
         for rank, data in zip(ranks, objects, strict=True):
             if data is None:
@@ -469,7 +469,7 @@ class Manifests:
 
 
 def _run_is_past(round: int) -> StoreCoroutine[bool]:
-    """Returns whether some worker has done this round, whatever has become of its manifest."""
+    """Returns whether some worker has finished this round, even if its manifest is lost."""
     for folder in ("rounds", "rest"):
         if any(number > round for number in numbers((yield Names(folder)))):
             return True

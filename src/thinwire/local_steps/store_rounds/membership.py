@@ -1,4 +1,4 @@
-"""Who takes part in a run: which process has a rank, who has left, and who is waited for."""
+"""Tracks a run's membership: which process holds a rank, who has left, and whom to wait for."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from thinwire.errors import ConfigError, TransportError
 from thinwire.local_steps.store_rounds.opening import Run, find_run, write_settings
 
 STARTED = b"started; reads updates in parts"
-"""What an incarnation's claim holds. Releases that cannot read such updates write "started"."""
+"""The content of an incarnation's claim. Releases that cannot read such updates write "started"."""
 
 
 class StoreLost(Exception):
@@ -38,13 +38,13 @@ class StoreLost(Exception):
 
 
 class Incarnation:
-    """This process's claim to a rank of a run. Of two processes with one rank the later one has it.
+    """This process's claim to a rank of a run. If two processes claim a rank, the later one wins.
 
     Args:
-        rank: the worker's.
-        place: the store, for errors.
+        rank: the worker's rank.
+        place: the store's name, for error messages.
         run: the run that the worker has joined.
-        token: random; it tells apart two processes that start at once.
+        token: a random string that distinguishes two processes that start at the same time.
     """
 
     def __init__(self, rank: int, place: str, run: Run, token: str) -> None:
@@ -84,7 +84,7 @@ class Incarnation:
         return run is None or fingerprint(run) != fingerprint(self.run)
 
     def check(self, timeout: float) -> StoreCoroutine[bool]:
-        """Returns once the store holds this run, with whether it has lost objects meanwhile.
+        """Waits until the store holds this run; returns whether it has lost objects meanwhile.
 
         Raises:
             ConfigError: a later process has this rank, or the place now holds another run.
@@ -162,13 +162,13 @@ def reads_parts(rank: int) -> StoreCoroutine[bool]:
 
 @dataclass(frozen=True)
 class RoundMembership:
-    """Who takes part in one round, by the names in its folder.
+    """The membership of one round, derived from the object names in its folder.
 
     Args:
         posted: the ranks that have written an update.
-        arrived: those that have joined in this round.
-        left: those that have left, in this round or before.
-        marks: the number of each rank's last mark.
+        arrived: the ranks that have joined in this round.
+        left: the ranks that have left, in this round or before.
+        marks: the sequence number of each rank's last "here" or "left" marker.
     """
 
     posted: set[int]
@@ -178,7 +178,7 @@ class RoundMembership:
 
     @staticmethod
     def of(names: list[str], last: RoundManifest | None) -> RoundMembership:
-        """Returns it from the names in the round's folder, and the manifest of the round before."""
+        """Builds the membership from the names in the round's folder and the previous manifest."""
         marks = markers_in(names)
         posted = set(numbers(names))
         arrived = {rank for rank, (_, has_left) in marks.items() if not has_left}
@@ -189,12 +189,12 @@ class RoundMembership:
         )
 
     def mark(self, round: int, rank: int, word: Literal["here", "left"]) -> Create:
-        """Returns the call that marks a rank as arrived or left, in place of its earlier marks."""
+        """Returns the call that marks a rank as arrived or left, superseding its earlier marks."""
         return Create(f"rounds/{round}/{rank}.{self.marks.get(rank, 0) + 1}.{word}", word.encode())
 
 
 Expected = Callable[[set[int], RoundMembership, float], set[int]]
-"""Returns whom to wait for, given the known ranks, the membership, and the seconds waited."""
+"""A function from the known ranks, membership and seconds waited to the ranks to wait for."""
 
 
 def read_membership(round: int, last: RoundManifest | None) -> StoreCoroutine[RoundMembership]:

@@ -1,4 +1,4 @@
-"""Round metadata: what a machine of `thinwire run --join` sends beside its update.
+"""Round metadata: the data that a machine of `thinwire run --join` sends along with its update.
 
 It is the last frame in the update's object, so the checksums of a round manifest cover it. Workers
 of `tw.Bucket` send none. `local_steps/join_protocol/rounds/protocol.py` writes it, and acts on it.
@@ -17,19 +17,19 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.errors import FrameError
 
 IN_BLOCK = 1
-"""A script is inside a `join()` block."""
+"""Indicates that a script is inside a `join()` block."""
 BLOCK_ENDED = 2
-"""A script is at the end of such a block, where it waits for the other machines."""
+"""Indicates that a script is at the end of a `join()` block, waiting for the other machines."""
 
 
 class Sender(NamedTuple):
     """The machine that has posted an update.
 
     Args:
-        incarnation: names this start of the machine, as its heartbeat does.
+        incarnation: identifies this start of the machine, as in its heartbeat.
         stop: whether `thinwire stop` was called, which makes this round the last.
-        dropped: the step of a model that it has trained alone, and has just given up.
-        may_drop: whether its release and its options let a slow run drop machines.
+        dropped: the step count of a model that the machine trained alone, and has just discarded.
+        may_drop: whether the machine's release and options let a slow run drop machines.
     """
 
     incarnation: int = 0
@@ -39,13 +39,13 @@ class Sender(NamedTuple):
 
 
 class UpdateInfo(NamedTuple):
-    """How an update counts.
+    """The weight, timings and sparsity of an update.
 
     Args:
-        weight: the samples or tokens behind it; 0 if its machine cannot tell.
-        is_idle: whether its machine has had no share in these steps, so that it counts for nothing.
-        times: the `Times` of its machine's pacer.
-        sparsity: in round 0, its `Stage.sparsity`.
+        weight: the number of samples or tokens in the update; 0 if its machine cannot tell.
+        is_idle: whether the machine had no share in these steps, so that the update has no weight.
+        times: the `Times` of the machine's pacer.
+        sparsity: in round 0, the update's `Stage.sparsity`.
     """
 
     weight: int = 0
@@ -55,16 +55,16 @@ class UpdateInfo(NamedTuple):
 
 
 class ScriptProgress(NamedTuple):
-    """How far a machine's script is.
+    """The progress of a machine's training script.
 
     Args:
-        step: how many steps it has taken.
-        rates: its learning rate for each group of parameters.
-        lead: if it takes fewer steps than others, by how much `step` may be ahead of theirs.
-        last_step: at which its trainer ends, if other machines are slower.
+        step: the number of steps that the script has taken.
+        rates: the learning rate of each param group.
+        lead: if the machine takes fewer steps than others, how far `step` may be ahead of theirs.
+        last_step: the step at which the script's trainer ends, if other machines are slower.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
         epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
-        saved: the position of the last epoch's end after which it has read its model.
+        saved: the position of the last epoch end after which the script has read its model.
     """
 
     step: int = 0
@@ -77,15 +77,15 @@ class ScriptProgress(NamedTuple):
 
 
 class DataEvidence(NamedTuple):
-    """What the other machines compare of a machine's data.
+    """Summaries of a machine's training data, which the other machines compare with their own.
 
     Args:
-        position: its `DataPosition`, if a loader is sharded.
-        trained: the samples that such loaders have given it since its last round.
-        sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
+        position: the machine's `DataPosition`, if a loader is sharded.
+        trained: the number of samples that sharded loaders have yielded since the last round.
+        sketch: without a sharded loader, bits that are equal for equal samples, after a leading 1.
         hashes: a number that depends on PYTHONHASHSEED.
-        probe: a `Probe` of its dataset, in the first round after that has begun to train.
-        digests: those of its first training batches that no earlier round has carried.
+        probe: a `Probe` of the dataset, in the first round after training on it has begun.
+        digests: the digests of the first training batches that no earlier round has carried.
     """
 
     position: Sequence[int] = ()
@@ -97,7 +97,7 @@ class DataEvidence(NamedTuple):
 
 
 class RoundMetadata(NamedTuple):
-    """What one machine says in a round. It is stored as one flat JSON object."""
+    """The metadata that one machine sends in a round. It is stored as one flat JSON object."""
 
     sender: Sender = Sender()
     update: UpdateInfo = UpdateInfo()
@@ -106,7 +106,7 @@ class RoundMetadata(NamedTuple):
     report: StepReport = StepReport()
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
-        """Returns its frame."""
+        """Returns the metadata encoded as a frame."""
         stored = {
             _STORED_KEYS.get(name, name): value
             for part, usual in zip(self, RoundMetadata(), strict=True)
@@ -117,7 +117,7 @@ class RoundMetadata(NamedTuple):
         return seal(Kind.HELLO, Address(run, round, rank, WATCH_PART), text.encode())
 
     def as_idle(self) -> RoundMetadata:
-        """Returns it for an update whose samples are in the model already."""
+        """Returns a copy marked as idle, for an update whose samples are already in the model."""
         return self._replace(
             update=self.update._replace(is_idle=True), data=self.data._replace(trained=0)
         )
@@ -154,7 +154,7 @@ def read_metadata(frame: bytes, run: int, round: int, rank: int) -> RoundMetadat
     """Returns the metadata in a frame.
 
     Raises:
-        FrameError: it is damaged.
+        FrameError: the frame is damaged.
     """
     _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
     try:
@@ -172,7 +172,7 @@ def metadata_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int,
 
 
 def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list[int]:
-    """Returns the largest of each number in the machines' `times`; `own` if none has any.
+    """Returns the elementwise maximum of the machines' `times`; `own` if none has any.
 
     A round may hold the update of an incarnation with an earlier release, whose numbers differ.
     """
@@ -183,7 +183,7 @@ def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list
 
 
 def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:
-    """Returns a factor for each update, by its samples; none if these are equal or not known.
+    """Returns each update's weight by its samples; empty if these are equal or not known.
 
     Example:
         >>> weights_of({m: RoundMetadata(update=UpdateInfo(n)) for m, n in enumerate((8, 24))})

@@ -38,16 +38,16 @@ from thinwire.local_steps.worker.statistics import statistics_in
 from thinwire.local_steps.worker.worker import Worker
 
 Run = dict[str, Any]
-"""What `run.json` holds."""
+"""A run's settings, as stored in `run.json`."""
 MARK = f", bucket {WITHOUT_STATISTICS}"
-"""Ends the version in `run.json`, so that a release that knows only format 1 refuses to join."""
+"""The suffix of the version in `run.json`; a release that knows only format 1 then cannot join."""
 
 
 def find_run(place: str) -> StoreCoroutine[Run | None]:
     """Returns the run in a store, or None if there is none; its objects can be read from then on.
 
     Raises:
-        ConfigError: its settings cannot be read.
+        ConfigError: the run's settings cannot be read.
     """
     text = yield from get(SETTINGS)
     run = _parsed(text)
@@ -116,16 +116,16 @@ def join_format() -> Run:
 
 
 def proposal(own: Info, N: int, format: Run, name: str) -> Run:
-    """Returns the run that a worker would create.
+    """Returns the settings of the run that a worker would create.
 
     Args:
         own: the worker's handshake.
-        N: the most workers of the run.
-        format: see `bucket_format`.
-        name: random; it tells the run from all others.
+        N: the maximum number of workers in the run.
+        format: the format keys; see `bucket_format`.
+        name: a random name that distinguishes the run from all others.
 
     Raises:
-        ConfigError: its settings are wrong.
+        ConfigError: the worker's settings are invalid.
     """
     if "problem" in own:
         raise ConfigError(own["problem"])
@@ -145,7 +145,7 @@ def proposal(own: Info, N: int, format: Run, name: str) -> Run:
 
 
 def write_settings(run: Run, name: str = SETTINGS) -> Create:
-    """Returns the call that stores a run's settings, unless they are there."""
+    """Returns the call that stores a run's settings, unless they already exist."""
     return Create(name, json.dumps(run).encode())
 
 
@@ -182,7 +182,7 @@ class FrozenTensor(NamedTuple):
 
 
 def frozen_in(run: Run) -> dict[str, FrozenTensor]:
-    """Returns those of `Worker.frozen`, in its order, by their names without wrappers."""
+    """Returns the run's frozen tensors by name without wrappers, in `Worker.frozen` order."""
     frozen = (t for t in unwrapped(run["tensors"]) if t[3] == "frozen")
     return {t[0]: FrozenTensor(t[1], t[2], int(t[4], 16)) for t in frozen}
 
@@ -202,7 +202,7 @@ def await_run(place: str, timeout: float) -> StoreCoroutine[Run | None]:
 
 
 def log_encryption(store: Store) -> None:
-    """Logs what the key of an encrypted store protects."""
+    """Logs that a store is encrypted, and which metadata stays visible; silent for other stores."""
     if isinstance(store, EncryptedStore):
         for_own_code(
             "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "

@@ -1,4 +1,4 @@
-"""The protocol of `tw.Bucket`: workers know of each other only what the store shows."""
+"""The protocol of `tw.Bucket`, whose workers learn about each other only through the store."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ from thinwire.local_steps.worker.worker import Worker
 
 
 class BucketProtocol(StoreRounds):
-    """One worker of a bucket; a subclass makes the store calls, in `drive`.
+    """The protocol for one worker of a `Bucket`; a subclass executes the store calls in `drive`.
 
     Args:
-        rank: this worker, from 0 to N - 1; its own, and the same when it returns.
-        N: the most workers that the run can have.
+        rank: this worker's unique index, from 0 to N - 1. It must stay the same after a restart.
+        N: the maximum number of workers in the run.
         wait: seconds after which a round continues without workers that have posted nothing; None
             always waits for all N.
-        every: rounds from one model checkpoint to the next.
-        patience: seconds for which a run that is gone is waited for.
-        place: the store, as logs and errors name it.
+        every: the number of rounds between model checkpoints.
+        patience: seconds to wait for a run that has disappeared from the store.
+        place: the store's name in logs and errors.
     """
 
     def __init__(

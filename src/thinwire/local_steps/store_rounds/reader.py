@@ -48,7 +48,7 @@ from thinwire.local_steps.store_rounds.opening import Run, find_run
 from thinwire.local_steps.worker.model_files import NOTES, Exported
 
 MAX_ATTEMPTS = 5
-"""How often the model is read at most, if the run removes objects while they are being read."""
+"""The maximum number of attempts to read the model, if the run removes objects meanwhile."""
 STORE_TIMEOUT = 30.0
 """Seconds for which a failing call to the store is retried."""
 
@@ -68,7 +68,7 @@ class Status:
         posted: the ranks that have written their update of the open round.
         left: the ranks that have left.
         state: the round of the newest model checkpoint; None if the store has none.
-        lives: each rank's newest incarnation, which is how often it was started.
+        lives: each rank's newest incarnation number, which is how often it was started.
     """
 
     settings: dict[str, Any]
@@ -116,8 +116,8 @@ def progress(store: Store, last: int = 10) -> Status:
     """Returns the progress of the run in a store.
 
     Args:
-        store: where the run is.
-        last: how many of the last round manifests are read.
+        store: the store that holds the run.
+        last: the number of recent round manifests to read.
 
     Raises:
         ConfigError: there is no run.
@@ -126,14 +126,14 @@ def progress(store: Store, last: int = 10) -> Status:
 
 
 def newest_model(store: Store) -> tuple[int, Exported]:
-    """Returns the rounds done in a run, and the global model after them.
+    """Returns a run's number of finished rounds, and the global model after them.
 
     The updates since the newest intact model checkpoint are applied to it with the workers' own
     arithmetic, so the result is bit-identical to theirs. If an update is lost, the result is the
     model before that round, and a warning says so. Buffers are the newest that a worker has stored.
 
     Raises:
-        ConfigError: there is no run, or an object is lost without which there is no model.
+        ConfigError: there is no run, or an object that the model requires is lost.
     """
     return Driver(store, STORE_TIMEOUT).drive(_newest_model(str(store)))
 
@@ -149,7 +149,7 @@ def _lacks_base(place: str) -> StoreCoroutine[bool]:
     if not (run and run.get("notes") and rests) or {"list", "tensors"} & {*(yield Names("frozen"))}:
         return False
     rest = _deserialize((yield from get(f"rest/{rests[-1]}"))) or {}
-    # peft loads its adapters into a base that the user has.
+    # peft loads its adapters into a base model that the user already has.
     notes = json.loads(rest.get("files", {}).get(NOTES, "{}"))
     return bool(rest.get("frozen")) and not any(notes.get("adapters", {}).values())
 
@@ -169,7 +169,7 @@ def _find_run_and_checkpoints(place: str) -> StoreCoroutine[tuple[Run, list[int]
 
 def _progress(place: str, last: int) -> StoreCoroutine[Status]:
     run, checkpoints = yield from _find_run_and_checkpoints(place)
-    # A new listener has only the rounds since it came, and perhaps no checkpoint yet.
+    # A new listener has only the rounds since it started, and perhaps no checkpoint yet.
     newest_checkpoint = max(checkpoints or numbers((yield Names("rest")))[:1], default=0)
     round = max(0, newest_checkpoint - last)
     manifests = []
@@ -252,7 +252,7 @@ def _newest_rest(place: str, run: Run) -> StoreCoroutine[dict[str, Any] | None]:
 
 
 def _with_frozen_in_pieces(place: str, rest: dict[str, Any]) -> StoreCoroutine[dict[str, Any]]:
-    """Adds the frozen tensors of a run of joined machines, if one of them has stored these."""
+    """Adds the frozen tensors of a join-mode run to `rest`, if a machine has stored them."""
     text = yield from get(FROZEN_INDEX)
     if text is None:
         log_warning(
@@ -308,7 +308,7 @@ def _replay(
     """Replays the rounds since the newest intact model checkpoint.
 
     Returns:
-        The number of rounds done, the global model, and what is missing, if anything.
+        The number of finished rounds, the global model, and a description of any missing object.
     """
     settings = run["settings"]
     run_id = fingerprint(run)

@@ -1,17 +1,17 @@
-"""The steps of a round over a store of objects, from which two protocols are built.
+"""The steps of a round over an object store, from which two protocols are built.
 
 `BucketProtocol` (protocol.py) serves `tw.Bucket`, and `JoinProtocol`
 (join_protocol/rounds/protocol.py) serves `thinwire run --join`. layout.py names the objects, and
-manifests.py decides a round. Of a worker with several ranks, only the first runs these coroutines;
-site.py has the others do their part.
+manifests.py decides a round. In a worker with several ranks, only the first rank runs these
+coroutines; site.py makes the others do their part.
 
 A worker that a round's manifest leaves out keeps its whole update in its residual, applies the
 round, and posts at once in the next one. If it first took local steps again, a slow worker would be
 late for ever. A worker that is new, or was away, loads the newest model checkpoint, and replays the
 rounds since.
 
-An update counts once. If a worker dies after it has posted, and starts again, it finds its frame
-and leaves it there. No other worker has its residual: that is lost with the process, unless a
+An update is applied at most once. If a worker dies after it has posted, and restarts, it finds its
+frame and leaves it there. No other worker has its residual, which is lost with the process unless a
 snapshot holds it.
 """
 
@@ -84,14 +84,14 @@ from thinwire.transport.ranks.base import CommStep, Recv, Send
 
 R = TypeVar("R")
 DEFAULT_STORE_TIMEOUT = 3600.0
-"""Seconds for which a store that is away is waited for."""
+"""The default number of seconds to wait for an unavailable store."""
 
 
 class OpenedRun(NamedTuple):
-    """How a worker has found its run.
+    """The result of opening a run in a store.
 
     Args:
-        settings: what `run.json` holds.
+        settings: the content of `run.json`.
         is_created: whether this worker has created the run.
         has_other_weights: whether the run began with other weights than this worker's.
     """
@@ -102,10 +102,10 @@ class OpenedRun(NamedTuple):
 
 
 class StoreRounds(Group):
-    """One worker's part in rounds over a store. It is a `RoundPolicy` that adds nothing."""
+    """One worker's side of rounds over a store, with the default hooks of a `RoundPolicy`."""
 
     is_of_script = False
-    """Whether the program is a script that knows nothing of its rounds."""
+    """Whether the training script is unaware of its rounds."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self._config = config
@@ -123,27 +123,27 @@ class StoreRounds(Group):
         self._step_times: deque[float] = deque(maxlen=3)
         self._rounds_alone = 0
         self._first_checksum: int | None = None
-        # The round in which it has posted the update of its last local steps.
+        # The round in which the worker has posted the update of its last local steps.
         self._posted_in: int | None = None
 
-    # What each protocol implements.
+    # Methods that each protocol implements.
 
     @abstractmethod
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
-        """Makes the store calls of one of this worker's coroutines, and returns its result."""
+        """Executes the store calls of one of this worker's coroutines, and returns its result."""
 
     @abstractmethod
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
-        """Adds a worker to the run: it then holds the run's newest model.
+        """Adds a worker to the run, and loads the run's newest model into it.
 
         Raises:
-            ConfigError: the place holds something else than a run with this worker's settings, or
+            ConfigError: the store holds something other than a run with this worker's settings, or
                 the run's model cannot be read.
         """
 
     @abstractmethod
     def rounds(self, round: Round) -> StoreCoroutine[None]:
-        """Runs a worker's round, and all that it has missed, until its update counts.
+        """Runs a worker's round, and any rounds that it has missed, until its update is included.
 
         Raises:
             NonFiniteError: this worker's update holds a NaN or an infinity. Nothing was sent, and
@@ -157,26 +157,26 @@ class StoreRounds(Group):
     def _maintain_store(
         self, worker: Worker, decision: Decision, has_posted: bool
     ) -> StoreCoroutine[None]:
-        """Stores what is due after a round that the worker has applied."""
+        """Writes any checkpoint or buffers that are due after the worker has applied a round."""
 
-    # What a protocol may add.
+    # Hooks that a protocol may override.
 
     waits_for_transfers = False
 
     def get_updates(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
-        """Returns these objects of a round."""
+        """Reads the named objects of a round; None for each one that is missing."""
         return list((yield Get(tuple(names))))
 
     def _create_update(self, name: str, frame: bytes) -> StoreCoroutine[bool]:
         return bool((yield Create(name, frame)))
 
     def before_replay(self, round: int) -> StoreCoroutine[Frames | StoredCheckpoint]:
-        """Returns the frames of a missed round that are at hand, or a cheaper checkpoint."""
+        """Returns the locally available frames of a missed round, or a cheaper checkpoint."""
         yield from ()
         return {}
 
     def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
-        """Does what is due amid a wait; returns whether a silent worker is busy with a transfer."""
+        """Runs periodic work during a wait; returns whether a silent worker is transferring."""
         yield from ()
         return False
 
@@ -185,11 +185,11 @@ class StoreRounds(Group):
         return False
 
     def is_transferring(self, rank: int) -> bool:
-        """Returns whether another worker is known to be moving bytes."""
+        """Returns whether another worker is known to be transferring data."""
         return False
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
-        """Returns whom a round waits for, given the known ranks and the seconds waited."""
+        """Returns the ranks that a round waits for, given the known ranks and seconds waited."""
         return ranks
 
     def _allowance(self, round: Round) -> float:
@@ -200,38 +200,38 @@ class StoreRounds(Group):
         """Raises an error if a round with just these frames must not take place."""
 
     def compatible(self, round: int, frames: Frames) -> Frames:
-        """Returns the frames that can count in one round together; at least one."""
+        """Returns the frames that can be included in one round together; at least one."""
         return frames
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
-        """Returns a new manifest with all else that the workers must agree on."""
+        """Returns a new manifest, extended by any other fields that workers must agree on."""
         return manifest
 
     def _metadata_frame(self, round: Round) -> bytes:
-        """Returns the frame that is posted behind this worker's update."""
+        """Returns the metadata frame that is posted after this worker's update."""
         return b""
 
     def _took_part(
         self, round: int, manifest: RoundManifest, metadata: Mapping[int, RoundMetadata]
     ) -> None:
-        """Is called when a round is applied in which this worker has posted an update."""
+        """A hook that runs after applying a round in which this worker has posted an update."""
 
     def _workers_after(self, manifest: RoundManifest) -> int:
         """Returns how many workers are expected to train in the next round."""
         return len(manifest.ranks)
 
     def _follow(self, manifest: RoundManifest | None) -> None:
-        """Takes a manifest as the last one."""
+        """Records a manifest as the most recent one."""
         self._manifests.last = manifest
 
     def _export_state(self) -> Any:
-        """Returns, as JSON, what the first rank has learned that the worker's other ranks need."""
+        """Returns the first rank's protocol state that the worker's other ranks need, as JSON."""
         return None
 
     def _import_state(self, exported: Any) -> None:
-        """Takes that on one of the other ranks."""
+        """Loads the result of `_export_state` on one of the worker's other ranks."""
 
-    # What `LocalSGD` asks for.
+    # The `Group` interface, which `LocalSGD` calls.
 
     @property
     def fingerprint(self) -> int:
@@ -267,7 +267,7 @@ class StoreRounds(Group):
         return f"{self._config.noun} {longest[0][0]}" if longest else self._config.place
 
     def join(self, worker: Worker) -> None:
-        """Adds this worker to the run; it then holds the run's newest model."""
+        """Adds this worker to the run, and loads the run's newest model into it."""
         self._site = WholeWorker(worker, self.N)
         self._on_first_rank(lambda: self.joining(worker))
         self.round_is_over(worker)
@@ -278,7 +278,7 @@ class StoreRounds(Group):
         self._on_first_rank(lambda: self.rounds(round), round)
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
-        """Takes the exact mean with the workers that end after the same round in the same way."""
+        """Takes the exact mean of the weights that workers have loaded after the same round."""
         site = self._site
         written = any(worker.run_coroutine(site.collect(written)))
         if written:
@@ -300,12 +300,12 @@ class StoreRounds(Group):
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
-        # Without its other ranks, which may have ended.
+        # This does not involve the worker's other ranks, which may have exited.
         if worker.site.rank == 0:
             self.drive(unless_stopped(self.leaving(worker)))
 
     def save(self) -> dict[str, Any]:
-        """Returns this worker's place in the run, as plain data."""
+        """Returns this worker's rank and the run's fingerprint, as plain data."""
         return {"rank": self.rank, "run": self.fingerprint}
 
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
@@ -316,7 +316,7 @@ class StoreRounds(Group):
     def _on_first_rank(
         self, coroutine: Callable[[], StoreCoroutine[R]], round: Round | None = None
     ) -> R:
-        """Runs a coroutine on the first rank; all ranks get its result, and what it has learned."""
+        """Runs a coroutine on the first rank; all ranks get its result and the protocol state."""
 
         def act() -> list[Any]:
             result = self.drive(coroutine())
@@ -334,7 +334,7 @@ class StoreRounds(Group):
     # The start.
 
     def _proposal(self, found: Run | None, format: Run) -> Run:
-        """Returns the run that this worker would create, with the defaults of one that it found."""
+        """Returns the settings that this worker would store, with the defaults of a found run."""
         handshake = self._site.whole.start(None if found is None else found["settings"])
         return proposal(handshake, self.N, format, self.system.random_bytes(16).hex())
 
@@ -354,7 +354,7 @@ class StoreRounds(Group):
                 "rounds, and the others wait while it is away", self.rank,
             )  # fmt: skip
         if run is not None or exclusive or self.rank == 0:
-            # An object of that name stays; one that has expired is put back.
+            # An existing object of that name is kept; an expired one is restored.
             yield write_settings(run or {**own, "exclusive": exclusive})
         if run is None:
             run = yield from await_run(place, timeout)
@@ -369,7 +369,7 @@ class StoreRounds(Group):
         return OpenedRun(run, run["name"] == own["name"], run["start"] != own["start"])
 
     def _set_up(self, worker: Worker, run: Run, incarnation: Incarnation) -> None:
-        """Makes the parts with which a worker takes part in a run that it has opened."""
+        """Creates the helper objects that a worker needs in a run that it has opened."""
         config = self._config
         self._incarnation = incarnation
         self._statistics = PostedStatistics(worker, self.rank, config.run)
@@ -383,7 +383,7 @@ class StoreRounds(Group):
         """Applies the rounds since the model that a new worker holds, and claims its rank."""
         if (yield from self._catch_up(self._site.begin_empty_round(), may_be_lost=True)):
             self._site.end_empty_round()
-        # Only now: a process that cannot join must not end the one that has this rank.
+        # Claim last: a process that cannot join must not evict the one that has this rank.
         yield from self._incarnation.begin()
 
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
@@ -397,8 +397,8 @@ class StoreRounds(Group):
         """Tells the others to wait for this worker from now on, and logs how it has joined.
 
         Args:
-            worker: holds the run's newest model.
-            is_created: whether it has created the run.
+            worker: the worker, which holds the run's newest model.
+            is_created: whether the worker has created the run.
             replaces: whether that model has replaced other weights, which may be a surprise.
         """
         place = self._config.place
@@ -472,11 +472,11 @@ class StoreRounds(Group):
         return worker.round - first
 
     def _take_part(self, round: Round, has_missed: bool) -> StoreCoroutine[bool]:
-        """Posts the worker's update, applies the round, and returns whether the update counts.
+        """Posts the worker's update and applies the round; returns whether it was included.
 
         Args:
-            round: the worker's.
-            has_missed: whether it has missed the round before.
+            round: the worker's round.
+            has_missed: whether the worker has missed the previous round.
         """
         worker = round.worker
         began = yield from now()
@@ -501,7 +501,7 @@ class StoreRounds(Group):
                 yield from self._check_releases(manifest)
             return counts
         # The round cannot be read. The update leaves the residual if it is in that round, or may
-        # be: an update counts once at most.
+        # be, since an update must be applied at most once.
         may_count = is_posted if manifest is None else manifest.holds(self.rank, own)
         if may_count:
             self._apply_frames(worker, {self.rank: own}, update)
@@ -509,7 +509,7 @@ class StoreRounds(Group):
         return bool(may_count)
 
     def _takes_other_density(self, manifest: RoundManifest | None) -> bool:
-        """Follows a manifest's stages; returns whether they give its own round another density.
+        """Adopts a manifest's stages; returns whether they change the current round's density.
 
         Only round 0 has no earlier manifest that announces its density.
         """
@@ -527,7 +527,7 @@ class StoreRounds(Group):
         return (yield from self._create_update(name, frame))
 
     def _step_time_of_others(self, worker: Worker, own: float) -> float:
-        """Returns the seconds of the others' local steps, if this worker's own take `own`."""
+        """Estimates the seconds of the others' local steps, given that this worker's take `own`."""
         last = self._manifests.last
         seconds = max(own, last.took if last else 0.0)
         timed = worker.settings.timed
@@ -536,13 +536,13 @@ class StoreRounds(Group):
     def _apply(
         self, round: Round, decision: Decision, began: float, update: bytes
     ) -> StoreCoroutine[bool]:
-        """Applies a round that is decided, and returns whether this worker's update counts.
+        """Applies a decided round, and returns whether it includes this worker's update.
 
         Args:
-            round: the worker's; its local steps go into the residual unless they count.
-            decision: with the manifest and all its frames.
-            began: when the worker began to encode.
-            update: the one that it has posted; b"" if it only replays the round.
+            round: the worker's round. Its local steps go into the residual unless included.
+            decision: the manifest and all its frames.
+            began: the time at which the worker began to encode.
+            update: the update that the worker has posted; b"" if it only replays the round.
         """
         worker = round.worker
         number = worker.round
@@ -571,7 +571,7 @@ class StoreRounds(Group):
         self._count_received(worker, updates)
         self._count_received(worker, {rank: frames_in(data)[2] for rank, data in frames.items()})
         metadata = metadata_in(frames, self.fingerprint, worker.round)
-        # After a restart the frame that counts may be one that an earlier incarnation has posted.
+        # After a restart the included frame may be one that an earlier incarnation has posted.
         counts = bool(update) and updates.get(self.rank) == update
         confirm = partial(self._confirmed, worker.round, metadata, counts)
         self._site.apply(updates, counts, weights_of(metadata), confirm)
@@ -580,7 +580,7 @@ class StoreRounds(Group):
     def _confirmed(
         self, round: int, metadata: Mapping[int, RoundMetadata], counts: bool, tried: PendingRound
     ) -> PendingRound:
-        """Returns what a round commits, given whether this worker's update counts."""
+        """Returns the result to commit; `counts` is whether it includes this worker's update."""
         if not counts and tried.entry is not None:
             unsent = replace(tried.entry, applied=tried.entry.applied * 0)
             tried = replace(tried, entry=unsent)
@@ -608,7 +608,7 @@ class StoreRounds(Group):
         warn_of_twins({rank: checksum for rank, checksum in by_rank if checksum})
 
     def _check_releases(self, manifest: RoundManifest) -> StoreCoroutine[None]:
-        """Raises a ConfigError if the workers of a round can never count this worker's update."""
+        """Raises a ConfigError if no worker of a round can ever read this worker's update."""
         for rank in manifest.ranks:
             if (yield from reads_parts(rank)):
                 return
@@ -622,9 +622,9 @@ class StoreRounds(Group):
         """Warns after 1, 10, 100, ... rounds in a row without any of the expected workers.
 
         Args:
-            round: the last one.
+            round: the number of the last round.
             excused: the workers whose absence the log has explained already.
-            from_round: the fewest such rounds that get a warning.
+            from_round: the minimum number of such rounds that triggers a warning.
         """
         last = self._manifests.last
         away: list[int] = []
@@ -653,7 +653,7 @@ class StoreRounds(Group):
             yield from self._ending.warn_if_others_loaded(worker.round)
 
     def _has_sent(self, worker: Worker, since: int, saved: dict[str, Any]) -> StoreCoroutine[bool]:
-        """Returns whether an update of this worker counts, or may, from the round of a snapshot on.
+        """Returns whether any round from `since` on includes, or may include, this worker's update.
 
         Raises:
             ConfigError: the snapshot is of another run.

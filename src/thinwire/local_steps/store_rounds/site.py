@@ -5,7 +5,7 @@
 
 The anchor and the residual thus stay on the ranks' GPUs, and only compressed frames pass through
 host memory. Workers with different numbers of ranks can train together, because a frame says which
-entries its parts cover.
+elements its parts cover.
 
 The first rank calls the methods of `WholeWorker` from inside `lead`. Each method makes the other
 ranks call it too, so the protocol need not know whether there are other ranks. whole_model.py does
@@ -93,7 +93,7 @@ class WholeWorker:
         """Calls `function` on the first rank, and returns its result on all ranks, as JSON.
 
         Args:
-            function: may call the other methods.
+            function: the function to call, which may call the other methods of this class.
             round: this rank's round, if `function` runs one.
         """
         self.round = round
@@ -127,7 +127,7 @@ class WholeWorker:
             return self.round
 
     def end_empty_round(self) -> None:
-        """Sends each rank's entries to the other ranks, after some rounds have been replayed."""
+        """Sends each rank's elements to the other ranks, after some rounds have been replayed."""
         assert self.round is not None
         with self._calls.on_all_ranks(self.end_empty_round):
             self._calls.run(self.round.broadcast_in_site())
@@ -201,7 +201,7 @@ class WholeWorker:
             updates: the frames that the manifest names, by the rank of their worker.
             counts: whether this worker's update among them is the one that `encode` returned.
             weights: a factor for each update; empty if all have the same weight.
-            before_commit: adds what only the first rank knows of the round, such as the running
+            before_commit: adds the data that only the first rank has, such as the running
                 statistics.
 
         Raises:
@@ -263,7 +263,7 @@ class WholeWorker:
             self._drop_attempt()
 
     def _before_commit(self, pending: PendingRound) -> CommCoroutine[PendingRound]:
-        """Runs the attempt's hook, and gives all ranks what it has added on the first rank."""
+        """Runs the attempt's hook, and broadcasts the data that it added on the first rank."""
         attempt = self._attempt
         assert attempt is not None
         pending = attempt.before_commit(pending)
@@ -280,11 +280,11 @@ class WholeWorker:
         self._attempt = None
 
     def give_up_round(self, has_posted: bool = False) -> None:
-        """Aborts the round, and restores the model to what it was before the local steps.
+        """Aborts the round, and restores the model to its state before the local steps.
 
         Args:
-            has_posted: whether others may still count its update. The residual is then dropped,
-                since a later update would send a part of it a second time.
+            has_posted: whether others may still apply the worker's update. The residual is then
+                dropped, since a later update would send a part of it a second time.
         """
         worker = self.worker
         round = self.round
@@ -313,12 +313,12 @@ class WholeWorker:
             round.set_report(report)
 
     def renumber(self, round: int) -> None:
-        """Takes the worker's model to be the one before this round."""
+        """Sets the worker's round number to `round`, without changing its model."""
         with self._calls.on_all_ranks(self.renumber, round=round), self.worker.lock:
             self.worker.fast_forward(round, {})
 
     def drop_residual(self) -> None:
-        """Discards what the worker has not sent."""
+        """Zeroes the residual, which discards the worker's unsent updates."""
         with self._calls.on_all_ranks(self.drop_residual), self.worker.lock:
             self.worker.state.exchange_state["residual"].zero_()
 
@@ -344,7 +344,7 @@ class _Attempt:
         coroutine: runs the attempt.
         local_frame: this rank's part of the update, as a frame.
         weights: a factor for each update in the manifest; empty if all have the same weight.
-        before_commit: adds what this rank knows of the round.
+        before_commit: a hook that adds this rank's own data to the round's result.
     """
 
     coroutine: CommCoroutine[RoundReport]
