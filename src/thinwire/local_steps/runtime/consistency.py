@@ -61,7 +61,8 @@ def decide_together(
     Args:
         worker: this worker; all others must call this, too.
         own: this rank's info, as JSON of at most 4 KB.
-        judge: runs on rank 0; see `thinwire.algorithm.exchange.consensus.decide`.
+        judge: makes the decision, as in `thinwire.algorithm.exchange.consensus.decide`. It runs
+            on rank 0, or on every rank if a site has several.
         when: a number that is equal on all ranks, such as the round.
         long: raises the limit from 4 KB to 64 MB.
         place: this worker's rank among the deciding workers; None for all that it can reach.

@@ -332,7 +332,11 @@ class LocalStepping(Stepping):
             self._optimizer_registry.optimizer_ended()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Ends the rounds if the machine is alone or a new phase is due; returns True if so."""
+        """Ends the rounds if the machine is alone or a new phase is due.
+
+        Returns:
+            True if the machine now trains alone, or in a later phase.
+        """
         optimizer = rounds.inner
         old = _keeper(rounds)
         # A state that is loaded during training is ignored: the run's folder has the position.
