@@ -35,8 +35,8 @@ def test_the_status_shows_the_routes_of_gradients() -> None:
     read = {m: Heartbeat.read(replace(TRAINS, exchange=said[m]).to_bytes()) for m in said}
     now = Overview("run", 3, read, dict.fromkeys(said, 0), False)
     assert list(now.remarks()) == [
-        "gradients: 4 bits, summed by 1 of the machines; the busiest link carries 2 per step, 75% "
-        "of it during the backward pass",
+        "gradients: 4 bits, summed by 1 of the machines; the busiest link carries 2 gradients "
+        "per step, and 75% of the transfer overlaps the backward pass",
         "machine 1: reaches 1 of the others through the listener, and sums no shard",
     ]
     assert now.to_json()["machines"][1]["exchange"]["relayed"] == 1

@@ -117,13 +117,14 @@ class ExchangeStatus(NamedTuple):
 
     def __str__(self) -> str:
         unit = "bit" if self.bits == 1 else "bits"
+        noun = "gradient" if self.gradients_on_link == 1 else "gradients"
         route = "swapped between two machines"
         if self.owners:
             route = f"summed by {self.owners} of the machines"
         return (
             f"gradients: {self.bits:g} {unit}, {route}; the busiest link carries "
-            f"{self.gradients_on_link:.3g} per step, {self.overlap:.0%} of it during the backward "
-            "pass"
+            f"{self.gradients_on_link:.3g} {noun} per step, and {self.overlap:.0%} of the "
+            "transfer overlaps the backward pass"
         )
 
 
