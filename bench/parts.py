@@ -66,7 +66,7 @@ IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
     "synchronous": Part(
         "synchronous",
-        85,
+        110,
         LAB,
         [
             "bench.headline.synchronous lora --seeds 0 1 2",
@@ -75,7 +75,7 @@ PARTS = {
         ],
     ),
     "lan": Part("lan", 120, LAB, ["bench.lan.run --seeds 0 1 2"]),
-    "gpu-jobs": Part("gpu_jobs", 25, LAB, ["bench.lan.gpu_jobs --seeds 0 1 2"]),
+    "gpu-jobs": Part("gpu_jobs", 70, LAB, ["bench.lan.gpu_jobs --seeds 0 1 2"]),
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),

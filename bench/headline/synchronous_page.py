@@ -35,13 +35,13 @@ steps of 32 samples."""
 ON_SLOW_LINK = """\
 At 20 Mbit/s the command has `--sync gradients`, and the run sends low-rank factors. One core needs
 about a tenth of a second per step to compute them, and the embedding's rows are sent only after the
-backward pass."""
+backward pass. The runs differ widely, and the slowest of the three lost to one machine."""
 NOTES = """\
-On both links the run chose 4-bit gradients. On two machines, a step's loss is the mean of the
-losses that they logged. In *two unconnected halves*, each machine does half of the work without
-communicating, which shows the highest speedup possible on this host. Connected machines also wait
-for the slower core in every step, as DDP does. The host's speed varies, so a difference of a tenth
-between two rows is within the noise.
+The runs chose 4-bit gradients, and one at 1 Gbit/s then switched to 8 bits. On two machines, a
+step's loss is the mean of the losses that they logged. In *two unconnected halves*, each machine
+does half of the work without communicating, which shows the highest speedup possible on this host.
+Connected machines also wait for the slower core in every step, as DDP does. The host's speed
+varies, so a difference of a tenth between two rows is within the noise.
 
 On the slower link, sending a gradient takes 210 ms, most of which overlaps the backward pass."""
 DRIFT = """\
@@ -50,10 +50,12 @@ weights are never resynchronized. Each cell is the distance between their weight
 the distance that the weights have moved."""
 NOTES_ON_BANKING = """\
 A 4-bit gradient is 12 MB. Only about half of it is sent, because the embedding's rows are zero
-for words that occur in no recent batch. Each step waits for about 65 ms of compression, and for the
-machine whose share of the batch has the longest text. Both machines run the full optimizer step.
-Under DDP the `Trainer` multiplies this model's loss by the number of ranks, so compare that row by
-its accuracy."""
+for words that occur in no recent batch. Each step waits for compression, and for the machine whose
+share of the batch has the longest text. Both machines run the full optimizer step. Under DDP the
+`Trainer` multiplies this model's loss by the number of ranks, so compare that row by its accuracy.
+
+On this job, the speedup in thinwire's own log is well below the measured one, and the log can
+wrongly warn that two machines are slower than one."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

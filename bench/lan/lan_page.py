@@ -35,8 +35,6 @@ class Way(NamedTuple):
 
 WAYS = {
     "default": Way("thinwire run", 16, (), "#0072b2"),
-    "listener": Way("thinwire run --no-peer-port", 16, ("--no-peer-port",)),
-    "updates": Way("thinwire run --sync updates", 48, ("--sync", "updates")),
     "hook": Way("DDP with thinwire's hook", 8, color="#56b4e9"),
     "powersgd": Way("DDP with PowerSGD", 8, color="#009e73"),
     "float16": Way("DDP with the float16 hook", 5, color="#e69f00"),
