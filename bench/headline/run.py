@@ -18,7 +18,6 @@ import re
 import shutil
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -85,7 +84,6 @@ def measure(
     with tempfile.TemporaryDirectory() as top, Lab(2, rate, trip=trip) as lab:
         folders = [Path(top, str(host)) for host in hosts]
         log = Path(top, "log")
-        launched = time.monotonic()
         with jobs.together() as running:
             for host, folder in enumerate(folders):
                 folder.mkdir()
@@ -106,7 +104,6 @@ def measure(
                 jobs.wait(running)
             finally:
                 sys.stderr.write(log.read_text())
-        until_exit = time.monotonic() - launched
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
         scores = {name: round(found[0][name], 4) for name in SCORES if name in found[0]}
@@ -124,7 +121,6 @@ def measure(
             **({"forecast": float(forecasts[0])} if forecasts else {}),
             **scores,
             "seconds": round(seconds, 1),
-            "until_exit": round(until_exit, 1),
             "bytes": sum(lab.counters(lab.names[0])),
             "warnings": jobs.warnings_in(log.read_text()),
         }

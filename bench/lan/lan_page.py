@@ -23,18 +23,18 @@ class Way(NamedTuple):
     Args:
         label: on the page.
         steps: of a run; enough to be steady in the second half.
-        options: of `thinwire run`; None under DDP.
-        color: in the picture; "" if it is not drawn.
+        options: the options of `thinwire run`; None under DDP.
+        color: the color of the method's line in the picture.
     """
 
     label: str
     steps: int
+    color: str
     options: Sequence[str] | None = None
-    color: str = ""
 
 
 WAYS = {
-    "default": Way("thinwire run", 16, (), "#0072b2"),
+    "default": Way("thinwire run", 16, "#0072b2", options=()),
     "hook": Way("DDP with thinwire's hook", 8, color="#56b4e9"),
     "powersgd": Way("DDP with PowerSGD", 8, color="#009e73"),
     "float16": Way("DDP with the float16 hook", 5, color="#e69f00"),
@@ -93,8 +93,7 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     for name, way in WAYS.items():
         found = {N: own for N in SLOWDOWNS if (own := find(rows, machines=N, way=name))}
         gains = [median(row["speedup"] for row in own) for own in found.values()]
-        if way.color:
-            axes.plot([1, *found], [1, *gains], "o-", color=way.color, label=way.label)
+        axes.plot([1, *found], [1, *gains], "o-", color=way.color, label=way.label)
     axes.set(xlabel="machines", ylabel="speedup over one machine", xticks=every, ylim=(0, None))
     axes.legend(frameon=False)
     axes.spines[["top", "right"]].set_visible(False)

@@ -238,7 +238,7 @@ def encode(state: HubState, about: dict[str, Any]) -> list[bytes | memoryview]:
 
     Args:
         state: the hub's state.
-        about: the settings, tensors and run, which a restart compares with its own.
+        about: the settings, tensors and run, which a restarted hub checks for changes.
     """
     tensors = {key: t for key, name in VECTORS.items() if (t := getattr(state, name)) is not None}
     tensors |= {f"outer/{name}": tensor for name, tensor in state.outer.items()}

@@ -19,7 +19,7 @@ class RoundClock:
     """Measures the time since a worker's last round.
 
     Args:
-        now: a clock that returns seconds. Simulations and tests pass their own.
+        now: a clock that returns seconds. Simulations and tests pass a virtual clock.
     """
 
     def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:

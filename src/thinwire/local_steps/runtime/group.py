@@ -103,7 +103,7 @@ class Group(ABC):
 
     @abstractmethod
     def join(self, worker: Worker) -> None:
-        """Compares the worker's settings with the others', and gives it the group's model."""
+        """Checks that all workers have equal settings, and gives `worker` the group's model."""
 
     @abstractmethod
     def run(self, round: Round) -> CommCoroutine[None]:
