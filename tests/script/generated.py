@@ -54,6 +54,79 @@ FIGURES = {
     "hits": ("summed += (model(batch['x']).argmax(1) == batch['y']).sum().item()", "summed / SIZE"),
 }
 """What a loop adds up after each batch, and prints after each epoch."""
+GRADIENTS = {
+    "backward": [],
+    "autograd.grad": [
+        "loss = loss_of(**batch)",
+        "add_gradients(torch.autograd.grad(loss / WINDOW, weights))",
+    ],
+    "torch.func": [
+        "found, loss = torch.func.grad_and_value(loss_with)(detached(), batch)",
+        "add_gradients(each / WINDOW for each in found.values())",
+    ],
+    "an attack": [
+        "x = batch['x'].clone().requires_grad_()",
+        "loss_of(**dict(batch, x=x)).backward()",
+        "optimizer.zero_grad()",
+        "loss = loss_of(**dict(batch, x=batch['x'] + 0.1 * x.grad.sign()))",
+        "loss.backward()",
+    ],
+    "surgery": [
+        "loss = loss_of(**batch)",
+        "loss.backward()",
+        "kept = [p.grad for p in weights]",
+        "optimizer.zero_grad()",
+        "forward(batch['x']).square().mean().backward()",
+        "for p, g in zip(weights, kept): p.grad = g + g.norm() * p.grad / p.grad.norm()",
+    ],
+    "surgery by autograd.grad": [
+        "loss = loss_of(**batch)",
+        "kept = torch.autograd.grad(loss, weights)",
+        "more = torch.autograd.grad(forward(batch['x']).square().mean(), weights)",
+        "add_gradients(g + h * ((g * h).sum() > 0) for g, h in zip(kept, more))",
+    ],
+    "SAM": [
+        "loss_of(**batch).backward()",
+        "moves = [0.1 * p.grad / p.grad.norm() for p in weights]",
+        "for p, move in zip(weights, moves): p.data += move",
+        "optimizer.zero_grad()",
+        "loss = loss_of(**batch)",
+        "loss.backward()",
+        "for p, move in zip(weights, moves): p.data -= move",
+    ],
+    "normalized": [
+        "loss = loss_of(**batch)",
+        "add_gradients(0.1 * g / g.norm() for g in torch.autograd.grad(loss, weights))",
+    ],
+    "per sample": [
+        "each = {key: value[:, None] for key, value in batch.items()}",
+        "per_sample = torch.func.vmap(torch.func.grad_and_value(loss_with), (None, 0))",
+        "found, loss = per_sample(detached(), each)",
+        "loss = loss.mean()",
+        "add_gradients(g.sum(0) / BATCH for g in found.values())",
+    ],
+}
+"""How a loop computes its loss and its gradients, unless it simply calls `backward()`."""
+NOT_ADDITIVE = {
+    "surgery": "as in gradient surgery",
+    "surgery by autograd.grad": "as in gradient surgery",
+    "SAM": "as in SAM",
+    "normalized": "changes the results of torch.autograd.grad",
+    "per sample": "come from no backward()",
+}
+"""The ways whose steps one machine must take alone, and what the log then says."""
+CHANGES = {
+    "none": "",
+    "a comment": "",
+    "a module": "prepare.py has other content",
+    "a setting": "settings.yaml has other content",
+    "a variable": "with the same weights, batch and random numbers",
+}
+"""What differs in the second machine's folder or environment, and why it is refused."""
+MODULE = "import os\ndef prepared(x):\n    return x.roll(int(os.environ.get('SHIFT', 0)), -1)\n"
+SETTINGS = "scale: 1\ndevice: cpu\n"
+CHECKPOINTS = ("with the optimizer", "between phases", "weights only", "none")
+"""What a script with two phases saves after each epoch, and resumes from."""
 DIFFERENCES = ("rounding", "precision", "link", "memory", "none")
 """How the second machine differs. The test gives it the link."""
 HEAD = """
@@ -68,6 +141,10 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 BATCH, SIZE, EPOCHS = 8, 96, 5
 name = sys.argv[1]
 differs = "DIFFERENCE" if name.startswith("machine-1") else "none"
+os.environ["SHIFT"] = str(int("CHANGE" == "a variable" and name == "machine-1"))
+sys.path.insert(0, "second" if name == "machine-1" else "first")
+from prepare import prepared
+SCALE = float(Path(sys.path[0], "settings.yaml").read_text().split()[1])
 torch.manual_seed(0)
 inputs = torch.randn(SIZE, 16)
 labels = (inputs @ torch.randn(16, 4) + 2 * torch.randn(SIZE, 4)).argmax(1)
@@ -78,8 +155,23 @@ model = nn.Sequential(nn.Linear(16, 24), nn.Tanh(), nn.Linear(24, 4))
 first = nn.utils.parameters_to_vector(model.parameters()).detach()
 average = first.clone()
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.8)
+weights = list(model.parameters())
 sizes = []
 decided_by = []
+
+class WithLoss(nn.ModuleList):
+    def forward(self, batch):
+        return loss_of(**batch)
+
+def detached():
+    return {key: p.detach() for key, p in WithLoss([model]).named_parameters()}
+
+def loss_with(values, batch):
+    return torch.func.functional_call(WithLoss([model]), values, (batch,))
+
+def add_gradients(gradients):
+    for p, gradient in zip(weights, gradients):
+        p.grad = gradient if p.grad is None else p.grad + gradient
 
 def round_otherwise(*_):
     for p in model.parameters():
@@ -89,6 +181,7 @@ if differs == "rounding":
     optimizer.register_step_post_hook(round_otherwise)
 
 def forward(x):
+    x = SCALE * prepared(x)
     if differs == "memory":
         return checkpoint(model, x, use_reentrant=False)
     with torch.autocast("cpu", torch.float16, enabled=differs == "precision"):
@@ -154,6 +247,33 @@ given = hf.TrainingArguments(
 )
 Own(model, given, train_dataset=data, optimizers=(optimizer, None)).train()
 """
+PHASES = """
+import signal
+
+saved = torch.load(name + ".state") if Path(name + ".state").exists() else dict(epoch=0)
+if "weights" in saved:
+    model.load_state_dict(saved["weights"])
+for phase, epochs in enumerate([range(0, 2), range(2, EPOCHS)]):
+    if saved["epoch"] >= epochs.stop:
+        continue
+    model[0].requires_grad_(phase > 0)
+    optimizer = torch.optim.SGD([p for p in weights if p.requires_grad], 0.05, momentum=0.8)
+    if saved["epoch"] > epochs.start and "optimizer" in saved:
+        optimizer.load_state_dict(saved["optimizer"])
+    for epoch in epochs[max(0, saved["epoch"] - epochs.start) :]:
+        for index, batch in enumerate(loader):
+            if (epoch, index) == (3, 6) and not Path(name + ".stopped").exists():
+                Path(name + ".stopped").touch()
+                signal.raise_signal(signal.SIGINT)
+            loss_of(**batch).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        state = dict(epoch=epoch + 1, weights=model.state_dict())
+        if "CHECKPOINT" == "with the optimizer":
+            state["optimizer"] = optimizer.state_dict()
+        if "CHECKPOINT" != "none" and ("CHECKPOINT" != "between phases" or epoch == 1):
+            torch.save(state, name + ".state")
+"""
 LIGHTNING = """
 import lightning as L
 
@@ -192,6 +312,9 @@ class Script(NamedTuple):
     difference: str = "none"
     skip: str = "none"
     figure: str = "mean"
+    gradients: str = "backward"
+    change: str = "none"
+    checkpoint: str = "none"
 
     @property
     def deals_micro_batches(self) -> bool:
@@ -208,12 +331,30 @@ class Script(NamedTuple):
         return reasons + ["`seen` counts only this machine's"] * (self.schedule == "samples")
 
     @property
+    def files(self) -> dict[str, str]:
+        """The script, and each machine's folder with a module and a configuration file."""
+        module, settings = {
+            "a comment": (f'"""Shifts."""\n{MODULE}# Done.\n', "scale: 1  # !\ndevice: cuda:1\n"),
+            "a module": (MODULE.replace("return x", "return (1.01 * x)"), SETTINGS),
+            "a setting": (MODULE, SETTINGS.replace("1", "1.01")),
+        }.get(self.change, (MODULE, SETTINGS))
+        return {
+            "train.py": self.source,
+            "first/prepare.py": MODULE,
+            "first/settings.yaml": SETTINGS,
+            "second/prepare.py": module,
+            "second/settings.yaml": settings,
+        }
+
+    @property
     def source(self) -> str:
-        body = {"Trainer": TRAINER, "Lightning": LIGHTNING}.get(self.loop) or self._own_loop()
+        bodies = {"Trainer": TRAINER, "Lightning": LIGHTNING, "phases": PHASES}
+        body = bodies.get(self.loop) or self._own_loop()
         text = HEAD + body + TAIL
         values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
         values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
         values["DIFFERENCE"] = self.difference
+        values |= {"CHANGE": self.change, "CHECKPOINT": self.checkpoint}
         # A probe of the link has to pass several bad spells.
         values["SECONDS_TO_JOIN"] = "10" if self.difference == "link" else "3"
         values["HAS_NAN"] = str(self.skip == "NaN")
@@ -283,7 +424,9 @@ class Script(NamedTuple):
             body.append(_block("if accelerator.sync_gradients:", after_step))
         else:
             body = [*fetch, "(loss / WINDOW).backward()"]
-            if self.difference == "precision":
+            if self.gradients != "backward":
+                body = [*GRADIENTS[self.gradients], *fetch[2:]]
+            elif self.difference == "precision":
                 before.append(
                     "scaler = torch.amp.GradScaler('cpu', 256, enabled=differs != 'none')"
                 )
@@ -322,6 +465,12 @@ def script_of(seed: int) -> Script:
     # A machine that drops a batch still runs the rest of the loop's body.
     if loop == "plain" and script.extra in ("none", "clip") and script.schedule != "plateau":
         script = script._replace(skip=choice("skip", SKIPS))
-    return script._replace(
-        is_late=choice("late", "nny") == "y", difference=choice("difference", DIFFERENCES)
+    script = script._replace(
+        is_late=choice("late", "nny") == "y",
+        difference=choice("difference", DIFFERENCES),
+        change=choice("change", ("none", "a comment")),
     )
+    is_simple = script.skip == "none" and script.extra != "cache" and not script.reads_early
+    if loop in ("plain", "accumulating") and is_simple and script.difference != "precision":
+        script = script._replace(gradients=choice("gradients", ("backward", "autograd.grad")))
+    return script

@@ -4,12 +4,13 @@
 
 It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
 If a file `parts_are_slow` exists, a part of a batch takes longer than a whole one, and a run
-needs little evidence to drop a machine.
+needs little evidence to drop a machine. If a file `short` exists, it ends after three batches.
 """
 
 import os
 import sys
 import time
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -32,8 +33,8 @@ if style == "wide":  # Its gradient has two buckets.
     send = Reduction.send_bucket
     Reduction.send_bucket = lambda *a, **k: print("early:", in_backward()) or send(*a, **k)
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
-if "sparse" in style:  # An embedding with sparse gradients makes the run choose local steps.
-    model[0].table = nn.Embedding(2, 2, sparse=True).requires_grad_(False)
+if "subclass" in style:  # A weight of its own class makes the run choose local steps.
+    model[0].bias = type("Bias", (nn.Parameter,), {})(model[0].bias.data)
 parts_are_slow = Path("parts_are_slow").exists()
 if parts_are_slow:
     from thinwire.coordination.plans import slowdown
@@ -51,7 +52,8 @@ def loader(batch=24, **more):
         if len(list(Path().glob("machine-*.ready"))) >= int(os.environ.get("MEET", "0")):
             break
         time.sleep(0.1)
-    return DataLoader(data, batch, **more)
+    batches = DataLoader(data, batch, **more)
+    return islice(batches, 3) if Path("short").exists() else batches
 
 
 def loss_of(module, batch):
@@ -75,6 +77,8 @@ def plain():
         schedule.step()
         if style == "drifts" and out.endswith("1") and schedule.last_epoch == 2:
             model[0].weight.data += 1e-3
+        if style == "keeps_drifting":
+            model[3].bias.data += 0.01 * batch[0][:, :4].mean(0)
 
 
 def by_hand():
@@ -229,13 +233,13 @@ def ranks():
         optimizer.step()
 
 
-def sparse_ranks():
+def subclass_ranks():
     """With the suffix `_break`, `_score` or `_fail_to_meet`, it ends before its loop does."""
     torch.distributed.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     batches = loader(12, sampler=torch.utils.data.DistributedSampler(data))
-    ends_early = [style != "sparse_ranks" and step == steps // 2 for step in range(steps)]
+    ends_early = [style != "subclass_ranks" and step == steps // 2 for step in range(steps)]
     for step, batch in enumerate(batches):
         optimizer.zero_grad()
         loss_of(wrapped, batch).backward()
@@ -299,7 +303,7 @@ def lightning():
 
 styles = (by_hand, resumes, in_turns, misses, fails_amid_accumulation, own_rounds, copies)
 styles += (own_bucket, wrapped_ranks, prints, ranks, fsdp1_ranks, accelerate, lightning)
-usual = sparse_ranks if style.startswith("sparse_ranks") else plain
+usual = subclass_ranks if style.startswith("subclass_ranks") else plain
 {each.__name__: each for each in styles}.get(style, usual)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -136,6 +136,29 @@ def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
     assert run.distance(0, 1) < 0.02
 
 
+def test_one_machine_trains_if_the_weights_keep_drifting(run) -> None:
+    run.style = "keeps_drifting"
+    outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    assert all("keep moving apart by more than rounding" in " ".join(log.split()) for log in logs)
+    assert outputs[0].count("computed 12") <= 6
+    assert run.distance(0, 1) < 0.05
+
+
+def test_a_script_that_ends_before_the_step_of_the_run_fails(run) -> None:
+    run.steps = 250
+    Path("held").touch()
+    first = run.listen("--sync gradients")
+    for _ in range(8):
+        line_with("computed 24", first.stdout)
+    first.terminate()
+    assert "storing the run's state" in first.communicate(timeout=200)[1]
+    Path("short").touch()
+    first = run.listen("--sync gradients")
+    assert "has trained nothing" in " ".join(first.communicate(timeout=200)[1].split())
+    assert first.returncode == 1
+    assert not Path("machine-0.pt").exists()
+
+
 def test_running_statistics_are_equal_on_all_machines(run) -> None:
     run.style = "statistics"
     _, logs = run.together("--sync gradients")
@@ -183,10 +206,8 @@ def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(ru
     assert "a checkpoint of another run" in second.communicate(timeout=200)[1]
     assert second.returncode == 1
     (output,), _ = ended(first)
-    if "--machines" in options:  # Its first step has had only its own part.
-        assert samples_in(output) == 12 + 39 * 24
-    else:
-        assert run.distance(0) == 0
+    assert samples_in(output) == 40 * 24
+    assert run.distance(0) == 0
     shutil.rmtree("run")
     Path("machine-1.ready").unlink()
     shutil.copy("machine-1.state", "machine-0.state")
@@ -269,13 +290,12 @@ def test_a_machine_that_stands_by_trains_once_the_first_is_gone(run) -> None:
 
 def test_machines_that_start_together_print_the_first_loss_of_one(run) -> None:
     run.style = "prints"
-    outputs, logs = run.together("--sync gradients --machines 2")
+    outputs, _ = run.together("--sync gradients --machines 2")
     run.monkeypatch.delenv("MEET")
     alone = subprocess.check_output(run.command("alone"), text=True)
     expected, *found = (float(re.search(r"loss (\S+)", each)[1]) for each in (alone, *outputs))
-    assert [each.splitlines()[0] for each in outputs] == ["computed 12"] * 2
+    assert [each.splitlines()[0] for each in outputs] == ["computed 24"] * 2
     assert found == [pytest.approx(expected, rel=1e-5)] * 2
-    assert [log.count("the first step's loss covers only") for log in logs] == [0, 1]
 
 
 def test_a_machine_that_has_missed_a_step_gets_the_state_of_the_others(run) -> None:
@@ -356,7 +376,7 @@ def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    "style", ["sparse", "sparse_ranks", "sparse_ranks_break", "sparse_ranks_score"]
+    "style", ["subclass", "subclass_ranks", "subclass_ranks_break", "subclass_ranks_score"]
 )
 def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run, style) -> None:
     run.style = style
@@ -377,7 +397,7 @@ def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run, style)
 
 @pytest.mark.exhaustive
 def test_a_dropped_machine_is_told_if_ranks_end_without_storing_their_model(run) -> None:
-    run.style = "sparse_ranks_fail_to_meet"
+    run.style = "subclass_ranks_fail_to_meet"
     run.steps = 400
     Path("parts_are_slow").touch()
     run.monkeypatch.setenv("MEET", "2")

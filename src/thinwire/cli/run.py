@@ -85,6 +85,14 @@ def run(
             "It is required if the script's steps cannot be split, and the data is then sharded.",
         ),
     ] = None,
+    fresh: Annotated[
+        bool,
+        typer.Option(
+            "--fresh",
+            help="Start a new run, even if the command has not changed. Pass this with --listen. "
+            "The old run is kept in another folder.",
+        ),
+    ] = False,
     log: Annotated[
         Path | None,
         typer.Option(
@@ -273,6 +281,7 @@ def run(
     if (
         own_data
         or restart
+        or fresh
         or no_peer_port
         or (join, listen, machine, machines, speed, batch, peer_port) != (None,) * 7
     ):
@@ -292,6 +301,7 @@ def run(
             join_options,
             speed=speed,
             restarts=restart,
+            is_fresh=fresh,
             sync=sync,
             min_bits=min_bits,
             peer_port=parse_peer_port(

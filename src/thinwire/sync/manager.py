@@ -23,7 +23,8 @@ cli/join/failover.py.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing
 from typing import TypeVar
 
 from thinwire.base.host import Bytes
@@ -36,7 +37,8 @@ from thinwire.coordination.machine.channel import (
 )
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, unless_stopped
-from thinwire.errors import ConfigError, FrameError
+from thinwire.coordination.store.driver import Driver
+from thinwire.errors import ConfigError, FrameError, ThinwireError
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
 from thinwire.sync.costs.routes import Routes
 from thinwire.sync.gradients.layout import fewest_bits
@@ -285,6 +287,25 @@ class Manager:
         if member.leads and view.is_connected and (always or member.has_met or is_wanted(view)):
             self._setup.driver.drive(unless_stopped(member.writer.store("weights", is_last=True)))
 
+    @property
+    def keeps_newest_model(self) -> bool:
+        """Whether the run's newest model may be lost unless this machine stores it.
+
+        That holds for a leader. The listener stores it as a member, too, since it has the folder.
+        """
+        member = self.member
+        is_current = self._candidate.freshness is Freshness.CURRENT and member.has_trained
+        has_duty = member.leads or self._setup.identity.listens
+        return is_current and has_duty and member.fallback is None and not self.is_newcomer
+
+    def store_on_disk(self, open_disk: Callable[[], Driver]) -> None:
+        """Stores the state on this machine's own disk. A signal handler may call this."""
+        try:
+            with closing(open_disk()) as driver:
+                driver.drive(self.member.writer.store("state", is_last=True))
+        except (OSError, ThinwireError) as error:
+            log_warning("cannot-write", "the latest steps could not be stored: %s", error)
+
     def close(self) -> None:
         """Leaves the run, and ends all connections to other members."""
         drive = self._setup.driver.drive
@@ -431,6 +452,7 @@ class Manager:
             period=self._reviewer.period(exchanges),
             keeps_machines=self._setup.keeps_machines,
             is_last_step=estimates.steps_left is not None and estimates.steps_left <= 1,
+            why_alone=self.member.why_alone,
         )
 
     def _log_routes(self, group: StepGroup) -> None:

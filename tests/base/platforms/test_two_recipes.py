@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 from torch.utils.data import Subset
 
-from thinwire.script.join_mode.process.recipe import FILES, SHAPE, SYSTEM, TrainingRecipe
+from thinwire.script.join_mode.process.recipe import FILES, SYSTEM, TrainingRecipe
 from thinwire.script.join_mode.watch.content import order_of_files, probe_dataset
 
 NAMES = ["a.jpg", "B.jpg", "c.jpg"]
@@ -36,16 +36,6 @@ def test_one_sample_with_other_line_ends_is_refused_between_systems_with_that_ca
     assert "line endings" in own.advice(other, difference)
     assert "line endings" not in own.advice(other, "lr of the optimizer is 1 here, and 2 there")
     assert own.difference(other._replace(facts={})) == "", "that of an earlier release"
-
-
-def test_of_a_fixed_number_of_machines_only_the_data_of_two_systems_is_compared() -> None:
-    own = recipe("Windows", ["a\r\n"])
-    own.facts[SHAPE] = "1 x 4 x 1"
-    same = recipe("Linux", ["a\r\n"])
-    same.facts[SHAPE] = "1 x 8 x 1"
-    assert own.difference_between_systems(same) == ""
-    assert own.difference_between_systems(recipe("Windows", ["a\n"])) == ""
-    assert "different content" in own.difference_between_systems(recipe("Linux", ["a\n"]))
 
 
 def test_files_that_are_sorted_without_regard_to_case_are_refused() -> None:

@@ -188,3 +188,14 @@ def test_only_one_machine_moves_a_run_and_none_moves_its_own_directory(tmp_path,
     monkeypatch.chdir(folder)
     with pytest.raises(ConfigError, match="runs inside it"):
         set_aside(folder, 8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("desk", ["listener"], indirect=True)
+def test_fresh_replaces_the_run_of_the_same_command(desk) -> None:
+    old = desk.trains(first := desk.start("first", 1))
+    interrupt(first)
+    first = desk.start("first", 1, options="--fresh")
+    assert desk.trains(first) != old
+    assert "--fresh is given, so a new experiment starts" in interrupt(first)
+    assert len(desk.kept) == 1

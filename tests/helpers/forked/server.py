@@ -96,6 +96,7 @@ def take_over(request: bytes, files: list[int]) -> list[str]:
 
 def patch_as_the_prefix_does() -> None:
     """Does for the modules that are imported already what `thinwire run` does at their import."""
+    sys.modules["thinwire_startup"] = thinwire_startup
     thinwire_startup.install()
     for name in thinwire_startup.AWAITED:
         if name in sys.modules:

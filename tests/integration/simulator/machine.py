@@ -159,6 +159,9 @@ class Command:
     def has_died(self, process: int) -> bool:
         return False
 
+    def inputs(self) -> bytes:
+        return b""
+
     def error(self) -> str:
         return self._error
 
@@ -348,6 +351,9 @@ class Machine:
 
     def earlier_checksum(self, seed: int) -> int:
         return 1
+
+    def changed_input(self, record: bytes, progress: str) -> str:
+        return ""
 
     def claims(self, seed: int) -> list[Claim]:
         return [self.disk.claims[seed]] if seed in self.disk.claims else []

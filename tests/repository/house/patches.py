@@ -168,7 +168,7 @@ PATCHES = {
             "script.libraries.trainer_state:write script.libraries.trainer_state:_set_existing",
         ),
         Patch(
-            "`clip_grad_norm_` and `clip_grad_value_`; "
+            "`torch.autograd.grad`; `clip_grad_norm_` and `clip_grad_value_`; "
             "`scale`, `unscale_` and `step` of `GradScaler`",
             "average the gradients before the script looks at them",
             "script.libraries.torch:_watch_gradients",
@@ -182,6 +182,18 @@ PATCHES = {
             "the script's handlers of signals to stop",
             "tell a preempted machine from a finished one",
             "script.join_mode.progress.reporter:_wrap_signal_handlers",
+        ),
+        Patch(
+            "the default handlers of SIGINT and SIGTERM",
+            "store the state of synchronous steps",
+            "script.join_mode.synchronous.interrupt:_signal_arrives",
+        ),
+        Patch(
+            "while a script catches up: `open`, `torch.save`, safetensors' writer; the functions "
+            "of `os` and `shutil` that create, rename or remove; `write` of `sys.stdout` and "
+            "`sys.stderr`; the metrics of TensorBoard, W&B and MLflow",
+            "hold back false checkpoints and metrics, also under `tw.connect`",
+            "sync.common.held_output:_patch sync.common.held_output:_mark_printed_lines",
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
@@ -312,8 +324,8 @@ PATCHES = {
         Patch(
             "signal handlers",
             "end the step, and store the state",
-            "sync.connect.interrupts:install sync.connect.interrupts:remove "
-            "sync.connect.interrupts:_receive",
+            "sync.common.interrupts:install sync.common.interrupts:remove "
+            "sync.common.interrupts:_receive",
         ),
     ],
     "`Snapshots`": [

@@ -16,7 +16,7 @@ import torch
 from tests.helpers.ports import free_port
 from tests.helpers.waiting import until
 from thinwire.cli.invite import invitation_in
-from thinwire.sync.connect.interrupts import REPEAT_SECONDS
+from thinwire.sync.common.interrupts import REPEAT_SECONDS
 
 NOTEBOOK = json.loads((Path(__file__).parents[3] / "examples" / "notebook.ipynb").read_text())
 OPTIONS, DATA, TRAINING = (

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from thinwire.sync.reducer.checksums import checksum_of_tensors
-from thinwire.sync.state.drift import drift_in, make_drift_check
+from thinwire.sync.state.drift import MOVES_DIFFER, drift_in, make_drift_check
 
 WEIGHT = torch.randn(40, 30, generator=torch.Generator().manual_seed(0))
 MASK = torch.full((4, 4), -torch.inf).triu(1)
@@ -39,3 +39,19 @@ def test_a_few_rows_of_a_large_buffer_count_by_their_norm() -> None:
     other = bank.clone()
     other[5000:5100] = 0
     assert 0.04 < drift_in({0: check(buffer=bank), 1: check(buffer=other)}).buffers < 0.25
+
+
+def fault_after(own_move, dtype=torch.float32) -> str:
+    checks = {}
+    for machine, move in enumerate((0.01 * WEIGHT, own_move)):
+        before, after = (check(each.to(dtype)) for each in (WEIGHT, WEIGHT + move))
+        moves = [now - then for now, then in zip(after.weights, before.weights, strict=True)]
+        checks[machine] = after._replace(step=2, since=1, moves=moves)
+    return drift_in(checks).fault
+
+
+def test_only_a_move_that_no_rounding_explains_is_a_fault() -> None:
+    assert fault_after(0.0102 * WEIGHT) == ""
+    assert fault_after(0.013 * WEIGHT) == MOVES_DIFFER
+    assert fault_after(0.013 * WEIGHT, torch.bfloat16) == ""
+    assert fault_after(-0.01 * WEIGHT, torch.bfloat16) == MOVES_DIFFER

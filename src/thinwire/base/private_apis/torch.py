@@ -113,6 +113,20 @@ def is_transformed(tensor: Tensor) -> bool:
     return bool(functorch.is_functorch_wrapped_tensor(tensor))
 
 
+def transform_depth(tensor: Tensor) -> int:
+    """Returns how many transforms of `torch.func` enclose the computation of a tensor."""
+    functorch = TORCH.need(torch._C, "_functorch", "follow torch.func.grad")
+    return max(0, int(functorch.maybe_get_level(tensor)))
+
+
+def untransformed(tensor: Tensor) -> Tensor:
+    """Returns the plain tensor that a transform of `torch.func` has wrapped; or `tensor` itself."""
+    functorch = TORCH.need(torch._C, "_functorch", "follow torch.func.grad")
+    while functorch.is_functorch_wrapped_tensor(tensor):
+        tensor = functorch.get_unwrapped(tensor)
+    return tensor
+
+
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
         # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel assumes that all
@@ -792,6 +806,14 @@ def shape_of_output(node: Any, number: int) -> tuple[int, ...]:
         return tuple(node._input_metadata[number].shape)
     except (AttributeError, IndexError, RuntimeError):
         return ()
+
+
+def dtype_of_output(node: Any, number: int) -> torch.dtype | None:
+    """Returns the dtype of an operation's result, given its autograd node; None if unknown."""
+    try:
+        return cast(torch.dtype, node._input_metadata[number].dtype)
+    except (AttributeError, IndexError, RuntimeError):
+        return None
 
 
 def has_called_compile() -> bool:

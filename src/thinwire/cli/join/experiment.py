@@ -9,6 +9,9 @@ Whether the script has loaded a checkpoint is only known at its first step, so i
 The listener decides. Without a listener, the lowest-numbered machine whose command has changed
 decides. The other scripts wait for the decision at their first step, and their launchers follow
 the deciding machine into the new run.
+
+An unchanged command begins a new experiment, too, if the listener's script marks NEW_EXPERIMENT
+because it does not begin as it did in the run.
 """
 
 from __future__ import annotations
@@ -23,12 +26,13 @@ from thinwire.cli.join import registry as timing
 from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
 from thinwire.cli.join.registry import Registry
-from thinwire.coordination.machine.channel import FIRST_STEP, UNDECIDED, Status
+from thinwire.coordination.machine.channel import FIRST_STEP, NEW_EXPERIMENT, UNDECIDED, Status
 from thinwire.errors import ConfigError
 
 REPLACES = "to begin a new experiment"
 FOLLOWS = "for a new experiment"
 """The reasons in the final heartbeats of the deciding machine and of the machines that follow."""
+COMMAND_HAS_CHANGED = "the command has changed"
 DECISION_TIMEOUT = 600.0
 """Seconds for which a script waits at its first step for other machines."""
 Decision = Literal["pending", "continue", "replace", "follow"]
@@ -37,8 +41,9 @@ Decision = Literal["pending", "continue", "replace", "follow"]
 class NewExperiment(Exception):
     """The run with this seed must be moved aside, and the machine must start in a new one."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, reason: str = COMMAND_HAS_CHANGED) -> None:
         self.seed = seed
+        self.reason = reason
 
 
 class ExperimentChoice:
@@ -89,13 +94,15 @@ class ExperimentChoice:
 
     def look(self, status: Status, now: float) -> None:
         """Updates the decision from the script's status and the registry's last poll."""
-        if self.decision != "pending":
+        if self.decision in ("replace", "follow") or self._registry.numbering == "user":
             return
         if status.first_step >= 0:
             self._continue()
-            return
-        if any(hb.reason == REPLACES for hb in self._fresh_heartbeats().values()):
+        elif any(hb.reason == REPLACES for hb in self._fresh_heartbeats().values()):
             self._end_command("follow")
+        elif self._channel.has(NEW_EXPERIMENT):
+            self._end_command("replace")
+        if self.decision != "pending":
             return
         trainers = [m for m, hb in self._fresh_heartbeats().items() if hb.state == "training"]
         is_awaiting = bool(self._deciders()) and not trainers
@@ -163,7 +170,8 @@ class ExperimentChoice:
     def _warn_of_old_run(self, trainers: list[int]) -> None:
         if trainers:
             reason = (
-                f"machines {trainers} still train that run. For a new experiment, stop them first"
+                f"machines {trainers} still train that run. For a new experiment, end them first "
+                "with `thinwire stop`"
             )
         elif self._registry.store.restarts:
             reason = "the listener has kept that run. For a new experiment, change its command, too"

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from thinwire.base.store import Store
 from thinwire.cli.join.registry import DataOptions, Numbering
 from thinwire.coordination.machine.channel import Channel
+
+RunProgress = Literal["unfinished", "finished", "finished job"]
+"""How far a run is. A *job* is a command with --restart, which a scheduler may start again."""
 
 
 class Claim(NamedTuple):
@@ -71,6 +74,9 @@ class Command(Protocol):
     def has_died(self, process: int) -> bool:
         """Returns whether one of the command's processes has ended since an earlier call."""
 
+    def inputs(self) -> bytes:
+        """Returns a record of the inputs with which the command has trained; empty without any."""
+
     def error(self) -> str:
         """Returns the error that ended the command, with secrets redacted; "" if there is none."""
 
@@ -87,6 +93,9 @@ class Host(Protocol):
 
     def earlier_checksum(self, seed: int) -> int:
         """Returns the checksum that earlier releases stored for the same command."""
+
+    def changed_input(self, record: bytes, progress: RunProgress) -> str:
+        """Describes an input that has changed since `Command.inputs` returned a record; or ""."""
 
     def claims(self, seed: int) -> list[Claim]:
         """Returns the claims saved on this host's disk for the run with this seed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from thinwire.base.log import LOG
@@ -14,6 +15,7 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.experiment import (
+    COMMAND_HAS_CHANGED,
     FOLLOWS,
     REPLACES,
     ExperimentChoice,
@@ -42,7 +44,7 @@ from thinwire.cli.join.shutdown import Shutdown
 from thinwire.cli.join.supervisor import Intervals, Supervisor
 from thinwire.cli.old_runs import cannot_move
 from thinwire.cli.signals import Interrupted
-from thinwire.coordination.machine.channel import State, Status
+from thinwire.coordination.machine.channel import NEW_EXPERIMENT, State, Status
 from thinwire.errors import ConfigError
 
 TIMEOUT_AFTER_SIGNAL = 1.0
@@ -96,6 +98,12 @@ class Launcher:
         """
         options = self._options
         registry = self._registry
+        if options.is_fresh and (old_run := self._stored_run()).seed:
+            self._replace_if_unused(old_run, "--fresh is given")
+            raise ConfigError(
+                f"--fresh: other machines still train the run in {old_run.store}. End them first, "
+                "with `thinwire stop`"
+            )
         try:
             settle_size(registry, decides=options.listen is not None or options.machine == 0)
         except OtherSize:
@@ -107,14 +115,13 @@ class Launcher:
                 self._replace_if_unused(old_run)
             raise
         old_run = self._stored_run()
-        if options.is_sidecar:
+        has_finished = bool(old_run.seed) and old_run.call(old_run.finisher) is not None
+        for machine, last in self._own_heartbeats(old_run).items():
             # A sidecar cannot restart its command later, and a rerun notebook cell should retrain.
-            changed = (self._has_changed(hb, old_run.seed) for hb in self._own_heartbeats(old_run))
-            if old_run.seed and (any(changed) or old_run.call(old_run.finisher) is not None):
-                self._replace_if_unused(old_run)
-        finished = (hb for hb in self._own_heartbeats(old_run) if hb.state == "finished")
-        has_changed = any(self._has_changed(hb, old_run.seed) for hb in finished)
-        if has_changed and old_run.call(old_run.finisher) is not None:
+            is_due = options.is_sidecar or (has_finished and last.state == "finished")
+            if is_due and (change := self._change(old_run, machine, last)):
+                self._replace_if_unused(old_run, change)
+        if options.is_sidecar and has_finished:
             self._replace_if_unused(old_run)
 
     def _stored_run(self) -> Registry:
@@ -123,28 +130,36 @@ class Launcher:
         old.call(old.poll)
         return old
 
-    def _own_heartbeats(self, run: Registry) -> list[Heartbeat]:
-        """Returns this machine's last heartbeats in `run`; [] if it may not replace that run."""
+    def _own_heartbeats(self, run: Registry) -> dict[int, Heartbeat]:
+        """Returns this machine's last heartbeats in `run`; none if it may not replace that run."""
         if run.numbering == "user" or not self._options.may_replace_run:
-            return []
+            return {}
         machines = [self._machine]
         if self._options.listen is None:
             machines = [claim.machine for claim in self._host.claims(run.seed)]
-        return [run.seen[machine].heartbeat for machine in machines if machine in run.seen]
+        return {machine: run.seen[machine].heartbeat for machine in machines if machine in run.seen}
 
-    def _has_changed(self, last: Heartbeat, seed: int) -> bool:
+    def _change(self, run: Registry, machine: int, last: Heartbeat) -> str:
+        """Describes what has changed since this machine last trained in a run; "" if nothing."""
         host = self._host
-        if last.command in (0, host.command_checksum(seed)):
-            return False
-        return last.command != host.earlier_checksum(seed)
+        if not last.command:
+            return ""
+        if last.command not in (host.command_checksum(run.seed), host.earlier_checksum(run.seed)):
+            return COMMAND_HAS_CHANGED
+        if self._options.is_client:
+            return ""
+        record = run.call(partial(run.stored_inputs, machine))
+        if last.state != "finished":
+            return host.changed_input(record, "unfinished")
+        return host.changed_input(record, "finished job" if self._options.restarts else "finished")
 
-    def _replace_if_unused(self, run: Registry) -> None:
+    def _replace_if_unused(self, run: Registry, reason: str = COMMAND_HAS_CHANGED) -> None:
         """Raises `NewExperiment`, unless other machines are still training in `run`."""
         if remaining_trainers(run):
             return
         if self._options.is_bucket:
             raise cannot_move(str(run.store), CANNOT_RENAME)
-        raise NewExperiment(run.seed)
+        raise NewExperiment(run.seed, reason)
 
     def run(self, port: PortKeeper | None) -> int:
         """Runs the command, and returns an exit code that is suitable for a restart loop.
@@ -237,7 +252,8 @@ class Launcher:
         seen = registry.seen.get(self._machine)
         last = Heartbeat() if seen is None else seen.heartbeat
         checksum = self._host.command_checksum(seed)
-        has_changed = self._has_changed(last, seed)
+        change = self._change(registry, self._machine, last)
+        has_changed = bool(change)
         may_replace = has_changed and self._options.may_replace_run
 
         # A machine that missed the end of the run may just be resuming. Its script will show that.
@@ -250,7 +266,7 @@ class Launcher:
                     f"the run in {registry.store} has ended, and machine {finisher} has its model"
                 )
             if has_changed and last.state == "finished":
-                raise ConfigError(f"{text}. {registry.new_run}")
+                raise ConfigError(f"{change}, but {text}. {registry.new_run}")
             log_warning("old-run", "%s. %s", text, registry.new_run)
             if last.state != "finished" and registry.seen:
                 self._send_only_heartbeat(
@@ -296,7 +312,7 @@ class Launcher:
                 kills, choice, self._failover,
             )  # fmt: skip
             start_time = self._system.monotonic()
-            code = self._supervise(supervisor, command, admission, choice)
+            code = self._supervise(supervisor, command, admission, choice, change)
             status = command.channel.status() or Status()
         has_trained = status.rounds > 0 or (status.share > 0 and status.taken > 0)
         has_lasted = has_trained and self._system.monotonic() - start_time > PROGRESS_SECONDS
@@ -396,8 +412,11 @@ class Launcher:
         command: Command,
         admission: Admission,
         choice: ExperimentChoice,
+        change: str,
     ) -> int | None:
         """Runs the command once, and records how it has ended in the machine's heartbeat.
+
+        `change` says what has changed since the machine last trained.
 
         Returns:
             The exit code; None if the command must start again, as when its run is replaced.
@@ -418,7 +437,8 @@ class Launcher:
             supervisor.end("stopped", "", 0.0)
             return None
         if choice.decision in ("replace", "follow") and not self._stopped_by:
-            self._leave_old_run(supervisor, replaces=choice.decision == "replace")
+            change = command.channel.text_of(NEW_EXPERIMENT) or change
+            self._leave_old_run(supervisor, choice.decision == "replace", change)
             return None
         state, reason, code = command_outcome(command, code, supervisor.shutdown)
         if supervisor.hung_for and state == "failed":
@@ -435,11 +455,14 @@ class Launcher:
             log_warning(
                 "unreachable", "this machine has %s, but could not record that in %s", state, store
             )
+        if not self._options.is_client and (record := command.inputs()):
+            with suppress(Exception):  # An unreachable store was reported above.
+                self._registry.store_inputs(self._machine, record)
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
 
-    def _leave_old_run(self, supervisor: Supervisor, replaces: bool) -> None:
+    def _leave_old_run(self, supervisor: Supervisor, replaces: bool, change: str) -> None:
         """Leaves the run after `ExperimentChoice` killed the command; returns when it may rerun."""
         registry = self._registry
         if replaces and self._options.is_bucket:
@@ -449,7 +472,7 @@ class Launcher:
             raise cannot_move(str(registry.store), CANNOT_RENAME)
         supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
         if replaces:
-            self._replace_if_unused(registry)
+            self._replace_if_unused(registry, change)
             return
         LOG.info("another machine is starting a new experiment; the command restarts to join it")
         await_new_run(

@@ -25,6 +25,7 @@ from thinwire.cli.deputies import known_deputies
 from thinwire.cli.invite import show_invitation
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join import slurm
+from thinwire.cli.join.changes import changed_input, record_inputs
 from thinwire.cli.join.child import Child, has_exited
 from thinwire.cli.join.claims import read_claims, write_claim
 from thinwire.cli.join.command import (
@@ -37,9 +38,10 @@ from thinwire.cli.join.command import (
 )
 from thinwire.cli.join.experiment import NewExperiment
 from thinwire.cli.join.failover import Failover, Service
-from thinwire.cli.join.host import Admission, Claim, Command
+from thinwire.cli.join.host import Admission, Claim, Command, RunProgress
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
+from thinwire.cli.join.passed_files import remove_passed_files
 from thinwire.cli.join.peer_port import RealPeerPort
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import Server
@@ -103,7 +105,8 @@ def run_machine(
                 reason = f"the name {Path(options.where).name}{OLD}{old_run.seed:08x} is taken"
                 raise cannot_move(options.where, reason) from None
             moved_seed = old_run.seed
-        _begin_experiment(Path(options.where), moved_seed, key, options.is_sidecar)
+            _begin_experiment(Path(options.where), old_run, key, options.is_sidecar)
+        options = replace(options, is_fresh=False)
 
 
 def _find_run(
@@ -151,18 +154,20 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
         return launcher.run(port)
 
 
-def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: bool) -> None:
-    old_folder = set_aside(folder, seed, key)
+def _begin_experiment(
+    folder: Path, old_run: NewExperiment, key: Path | None, is_sidecar: bool
+) -> None:
+    old_folder = set_aside(folder, old_run.seed, key)
     if is_sidecar and old_folder is not None:
         LOG.info("starting a new run. The earlier run is kept in %s", old_folder)
         return
     if old_folder is None:
-        LOG.info("the command has changed, so it joins a new experiment")
+        LOG.info("%s, so the command joins a new experiment", old_run.reason)
         return
     LOG.info(
-        "the command has changed, so it starts as a new experiment. The old run is kept in %s: to "
-        "return to it, give the earlier command with --join %s",
-        old_folder, quoted(shortest(old_folder)),
+        "%s, so a new experiment starts. The old run is kept in %s: to return to it, give the "
+        "earlier command with --join %s",
+        old_run.reason, old_folder, quoted(shortest(old_folder)),
     )  # fmt: skip
 
 
@@ -205,6 +210,9 @@ class RealHost:
     def earlier_checksum(self, seed: int) -> int:
         return checksum(self.words, seed)
 
+    def changed_input(self, record: bytes, progress: RunProgress) -> str:
+        return changed_input(record, progress)
+
     def claims(self, seed: int) -> list[Claim]:
         return read_claims(seed)
 
@@ -228,7 +236,7 @@ class RealHost:
         environment = (
             dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
         )
-        kept_folder = self.peer_port and self.peer_port.kept_folder()
+        port = self.peer_port
         environment |= self._variables({
             "where": where,
             "machine": options.machine,
@@ -241,7 +249,8 @@ class RealHost:
             "sync": options.sync,
             "min_bits": options.min_bits,
             "speed": options.speed,
-            "kept": kept_folder and str(kept_folder),
+            "disk": options.where if port is None else str(port.folder),
+            "has_kept_states": port is not None and port.has_states(),
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,
             "life": admission.incarnation,
@@ -344,6 +353,7 @@ class _RealCommand:
             return code
         finally:
             reminder.cancel()
+            remove_passed_files(self.channel.folder)
             traffic.on_count = None
 
     def signal(self, number: int) -> None:
@@ -364,6 +374,9 @@ class _RealCommand:
                     self._script = script
             return False
         return has_exited(self._script)
+
+    def inputs(self) -> bytes:
+        return record_inputs(self.channel.folder)
 
     def error(self) -> str:
         return redact_secrets(read_error(self.channel.folder), self._host.words, os.environ)

@@ -55,6 +55,7 @@ class JoinOptions:
         peer_port: whether this machine may open a port for other machines, or the address that
             the user has chosen for it. The host 0.0.0.0 means the one that the listener sees.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
+        is_fresh: whether a new run must begin, whatever the folder holds.
     """
 
     where: str
@@ -71,6 +72,7 @@ class JoinOptions:
     min_bits: float | None = None
     peer_port: bool | Address = True
     is_sidecar: bool = False
+    is_fresh: bool = False
 
     @property
     def is_elastic(self) -> bool:
@@ -90,17 +92,22 @@ class JoinOptions:
     @property
     def by_port(self) -> bool:
         """Whether this machine's command reaches the run through a listener."""
-        return self.listen is not None or self.where.startswith(SCHEME)
+        return self.listen is not None or self.is_client
+
+    @property
+    def is_client(self) -> bool:
+        """Whether this machine joins a listener on another machine."""
+        return self.where.startswith(SCHEME)
 
     @property
     def is_bucket(self) -> bool:
         """Whether the run is kept in an object store, rather than in a folder or by a listener."""
-        return "://" in self.where and not self.where.startswith(SCHEME)
+        return "://" in self.where and not self.is_client
 
     @property
     def may_replace_run(self) -> bool:
         """Whether a changed command on this machine may begin a new experiment."""
-        return self.numbering != "user" and not self.where.startswith(SCHEME)
+        return self.numbering != "user" and not self.is_client
 
     @property
     def creates(self) -> bool | None:
@@ -194,7 +201,7 @@ def parse_peer_port(value: bool | int | str, name: str, options: JoinOptions) ->
             f"{name} {brief(text)}: give a PORT from 1 to 65535, or the HOST:PORT at which other "
             "machines reach it"
         ) from None
-    if not options.where.startswith(SCHEME):
+    if not options.is_client:
         raise ConfigError(
             f"{name} {text} is for a machine that joins a listener; leave it out. Other machines "
             "call the listener at its own port"
@@ -217,14 +224,14 @@ def check(join_options: JoinOptions, command: list[str], options: Mapping[str, A
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
     if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
         native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
-    if join_options.where.startswith(SCHEME) and not options["key"]:
+    if join_options.is_client and not options["key"]:
         raise ConfigError(
             "joining a listener needs --key FILE, or the invitation in THINWIRE_JOIN, which "
             "`thinwire invite` prints on the listener's machine"
         )
     if join_options.is_elastic and (join_options.own_data or join_options.batch == "keep"):
         option = "--own-data" if join_options.own_data else "--batch keep"
-        if join_options.where.startswith(SCHEME):
+        if join_options.is_client:
             raise ConfigError(
                 f"{option} is set on the listener: leave it out here, and add --machines 2 "
                 f"{option} to the listener's command"
@@ -233,6 +240,10 @@ def check(join_options: JoinOptions, command: list[str], options: Mapping[str, A
             f"{option} needs the number of machines: pass it with --machines 2 on the first "
             "machine, and the others adopt it. Or number each machine, as in --machine 0/2"
         )
+    if join_options.is_fresh and join_options.is_client:
+        raise ConfigError("--fresh is for the machine with --listen; leave it out here")
+    if join_options.is_fresh and not join_options.listen:
+        raise ConfigError("--fresh needs --listen. Without it, name a new place with --join")
     if join_options.batch not in ("split", "keep"):
         raise ConfigError(
             f"--batch {brief(join_options.batch)}: give --batch split, or --batch keep"

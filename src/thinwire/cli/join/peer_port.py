@@ -103,8 +103,7 @@ class RealPeerPort:
             return self._addresses
 
     def store(self) -> Store:
-        assert self._folder is not None
-        return open_store(self._folder, key=self._key_file)
+        return open_store(self.folder, key=self._key_file)
 
     def connect(self, target: str) -> Store:
         where = f"{SCHEME}{target}/{self._listeners[0].folder}"
@@ -113,13 +112,16 @@ class RealPeerPort:
     def remember(self, deputies: list[str]) -> None:
         remember_deputies(self._key, self._listeners, self._machine, deputies)
 
-    def kept_folder(self) -> Path | None:
-        """Returns the port's folder if it holds training states, and None otherwise."""
-        folder = self._folder
-        if folder is None:
-            return None
+    @property
+    def folder(self) -> Path:
+        """The port's folder, in which the script also stores its state at an interrupt."""
+        assert self._folder is not None
+        return self._folder
+
+    def has_states(self) -> bool:
+        """Returns whether the port's folder holds training states."""
         patterns = f"{STATES}/*", f"*/{STATES}/*"  # Each further training has a subfolder.
-        return folder if any(any(folder.glob(pattern)) for pattern in patterns) else None
+        return any(any(self.folder.glob(pattern)) for pattern in patterns)
 
     def close(self, keeps_states: bool) -> None:
         with self._lock:
@@ -130,7 +132,7 @@ class RealPeerPort:
         self._stop_listening()
         if self._folder is None:
             return
-        if not (keeps_states and self.kept_folder()):
+        if not (keeps_states and self.has_states()):
             shutil.rmtree(self._folder, ignore_errors=True)
             return
         # With these two files, `thinwire export` finds the key as in a listener's folder.
@@ -138,7 +140,7 @@ class RealPeerPort:
             (self._folder / ADDRESS_FILE).write_text(f"{self._listeners[0].target}\n")
             make_key_file(self._folder / KEY_FILE, lambda _: self._key.secret)
         LOG.info(
-            "the states that were stored while the listener was away are kept in %s. The same "
+            "this machine has stored states that the listener lacks. They are kept in %s. The same "
             "command continues from them, and `thinwire export` reads that folder", self._folder,
         )  # fmt: skip
 

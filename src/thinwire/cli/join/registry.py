@@ -71,6 +71,7 @@ RUN = "machines/run"
 HEARTBEATS = "machines/records"
 HISTORY = "machines/history"
 TRIED = "machines/tried"
+INPUTS = "machines/inputs"
 STOP = "stop"
 WANTED = "wanted"
 STARTS = "machines/starts"
@@ -190,8 +191,8 @@ class Registry:
     def new_run(self) -> str:
         """The hint that tells the user how to start a new run."""
         if self.store.restarts:  # Naming a folder on a client would only leave the listener.
-            return "For a new run, name another folder with --join in the listener's command"
-        return "For a new run, name another folder with --join"
+            return "For a new run, add --fresh to the listener's `thinwire run`"
+        return "For a new run, pass --fresh with --listen, or name another folder with --join"
 
     # The run.
 
@@ -542,6 +543,15 @@ class Registry:
             self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
         return name
 
+    def store_inputs(self, machine: int, record: bytes) -> None:
+        """Replaces the record of a machine's inputs; see changes.py."""
+        self.store.remove([f"{INPUTS}/{machine}"])
+        self.store.create(f"{INPUTS}/{machine}", record)
+
+    def stored_inputs(self, machine: int) -> bytes:
+        """Returns the record of a machine's inputs; empty if there is none."""
+        return self._get(f"{INPUTS}/{machine}") or b""
+
     def ask_to_stop(self) -> None:
         """Tells all machines to end after a last round."""
         self.poll()
@@ -616,8 +626,7 @@ class Registry:
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
         folders = ["machines/speeds", "machines/plans", "machines/ranks", *phases]
         folders.append("machines/origins/0")
-        if self.is_elastic:
-            folders.append("machines/recipes/0")
+        folders += ["machines/recipes/0", "machines/optimizers"]
         object_names = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
         for name in object_names:
             if name not in backup and (data := self._get(name)):

@@ -8,10 +8,14 @@
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
     restart         the script has saved nothing yet, and must start again with sharded data
     undecided       from the launcher: the run may yet be replaced by a new experiment
+    new_experiment  why the script cannot continue the run, and must start again in a new one
     synchronous     exists while the script takes synchronous steps, which need no particular store
     no_peer_port    the script has forbidden a port for other machines
     first_step      the script's step count when it reached its first step
     begun, trained  the last training that a process of the command has begun, and has finished
+    saved           the last file in which the script has saved its model
+    inputs.123      the `Inputs` of the process with this ID
+    passed.123      the files that this process has created while it was behind the run
     trains.123      the process with this ID has rounds
     signalled.123   that process's own signal handler has been called
     error.123       the error with which that process ended
@@ -42,6 +46,10 @@ HALTED = "halted"
 NOTIFIED = "notified"
 RESTART = "restart"
 UNDECIDED = "undecided"
+NEW_EXPERIMENT = "new_experiment"
+INPUTS = "inputs"
+SAVED = "saved"
+PASSED = "passed"
 SYNCHRONOUS = "synchronous"
 NO_PEER_PORT = "no_peer_port"
 FIRST_STEP = "first_step"

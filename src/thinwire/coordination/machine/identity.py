@@ -32,6 +32,11 @@ class MachineId:
     is_elastic: bool = False
     awaits_all: bool = False
 
+    @property
+    def is_numbered(self) -> bool:
+        """Whether the user has given each machine its number."""
+        return not (self.is_elastic or self.awaits_all)
+
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineId:
         """Reads the options that a launcher gives its command."""

@@ -27,6 +27,11 @@ def params_of(optimizer: Any) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
+def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Returns the tensors that an optimizer's next step may update."""
+    return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
+
+
 def steps_taken(optimizer: torch.optim.Optimizer) -> int:
     """Returns an optimizer's own count of its steps; 1 if it has moments, but no count."""
     # Adagrad has a state from the start, at step 0.

@@ -69,10 +69,12 @@ class SaveCheck:
 
     Attributes:
         board: the board shared with other machines; None on a rank that does not post its saves.
+        on_file: called with the path of each file in which the script has saved its model.
     """
 
     def __init__(self) -> None:
         self.board: Noticeboard | None = None
+        self.on_file: Callable[[str], None] = lambda _: None
         self._models: list[_Followed] = []
         self._equal: list[_EqualWeights] = []
         self._saves: dict[str, Saved] = {}
@@ -206,6 +208,8 @@ class SaveCheck:
         """Runs when the script saves weights, and records their checksums for comparison."""
         checksums = sample_checksums(samples)
         path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
+        if path:
+            self.on_file(str(path))
         labels = comparison.comparison_labels(str(path))
         if self._models:
             self._global_step = self._models[-1].global_step

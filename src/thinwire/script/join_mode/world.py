@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import atexit
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from types import FrameType
 from typing import Any, cast
@@ -36,6 +36,7 @@ from thinwire.script.join_mode.optimizers.ddp import DDPTracker
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.experiment import confirm_run
 from thinwire.script.join_mode.process.fallback import fall_back
+from thinwire.script.join_mode.process.first_result import FirstLoss
 from thinwire.script.join_mode.process.machine import (
     own_ranks,
     stop_threads,
@@ -191,16 +192,35 @@ class JoinedWorld(World):
 
     def backward_begins(self, losses: Any) -> None:
         """Records the loss, and warns if a script computes gradients but never steps a model."""
-        if not self._activity.is_evaluating:
-            self._activity.on_backward()
-            if self._data.splits_steps:
-                self._data.splitter.look_at(losses)
-            if self.reporter is not None:
-                self.reporter.backward_begins(losses)
+        self._look_at(losses)
         for kind in self._kinds:
             kind.backward_begins()
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
+
+    def _look_at(self, losses: Any) -> None:
+        if self._activity.is_evaluating:
+            return
+        check = self.optimizer_registry.training_check
+        if check is not None and not self._activity.counts.backward:
+            check.first_loss = FirstLoss.of(losses, self.synchronous.scaler())
+        self._activity.on_backward()
+        if self._data.splits_steps:
+            self._data.splitter.look_at(losses)
+        if self.reporter is not None:
+            self.reporter.backward_begins(losses)
+
+    def grad_is_called(self, call: Callable[[], Any], loss: Tensor, inputs: list[Tensor]) -> Any:
+        """Runs a call of `torch.autograd.grad`, as a backward pass if its inputs are weights."""
+        if not self.synchronous.has_weights_in(inputs):
+            return call()
+        self.follower.passes += 1
+        self._look_at(loss)
+        self.synchronous.pass_begins()
+        results = call()
+        self._data.splitter.backward_ended()
+        self.synchronous.grad_results.add(inputs, results, self._activity.counts.fetches)
+        return results
 
     def backward_ended(self) -> None:
         """Runs after each backward pass, so synchronous steps can average a complete gradient."""
@@ -344,7 +364,9 @@ class JoinedWorld(World):
         """Compares the machines' saves. A script may still save after its process group is gone."""
         for kind in self._kinds:
             kind.script_has_ended()
-        if self.reporter is not None and not has_failed():
-            self.reporter.script_has_finished()
+        if self.reporter is not None:
+            session = self.synchronous.session
+            is_behind = session is not None and not session.why_local and session.replica.is_behind
+            self.reporter.script_ends(is_behind)
         self.follower.saves.post()
         self.follower.saves.compare()

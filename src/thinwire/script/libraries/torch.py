@@ -30,6 +30,7 @@ from thinwire.base.private_apis.torch import (
     never_compiled,
     own_parameters,
     restorer_of_loaders,
+    transform_depth,
     watch_loaders,
 )
 from thinwire.script.closing.epochs import FETCHES, BatchCount
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from thinwire.script.rounds import ScriptRounds
 
 Call = Callable[..., Any]
+GRAD_ARGUMENTS = ("outputs", "inputs", "grad_outputs", "retain_graph", "create_graph")
 _FOLLOWERS: list[ScriptFollower] = []
 """This process's follower, and in join mode possibly a second one, created by `shared_world`."""
 
@@ -255,6 +257,7 @@ def machine_data() -> MachineData:
     """Returns the object that shards this process's data between the machines."""
     from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
     from thinwire.script.join_mode.data.loaders import MachineData
+    from thinwire.transport.listener.address import SCHEME
 
     def plans(*args: Any) -> Any:
         from thinwire.script.join_mode.process.machine import initial_plans
@@ -277,7 +280,7 @@ def machine_data() -> MachineData:
     shards_data = not options["own_data"]
     splits = options.get("batch") == "split"
     is_elastic = options.get("elastic", False)
-    return MachineData(
+    data = MachineData(
         options["machine"],
         options["machines"],
         shards_data,
@@ -287,6 +290,8 @@ def machine_data() -> MachineData:
         is_elastic,
         agree if options["seed"] & KEEPS_SCRIPT_RNG else None,
     )
+    data.splitter.begins_whole |= options["where"].startswith(SCHEME)
+    return data
 
 
 def install_join_mode() -> None:
@@ -322,7 +327,13 @@ def install_join_mode() -> None:
 
 
 def _watch_gradients() -> None:
-    """Lets synchronous steps average the gradients before the script clips or unscales them."""
+    """Lets synchronous steps average all gradients before the script clips or unscales them."""
+
+    @patch(torch.autograd, "grad")
+    def grad(run: Call, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or in_backward() or not follower.cache_info().currsize:
+            return run(*args, **kwargs)
+        return _uncompiled()(_call_grad, functools.partial(run, *args, **kwargs))
 
     def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         if follower.cache_info().currsize and not torch.compiler.is_compiling():
@@ -358,6 +369,26 @@ def _watch_gradients() -> None:
         result = original(scaler, optimizer, *args, **kwargs)
         _uncompiled()(joined_world().synchronous.scaler_has_stepped, optimizer)
         return result
+
+
+def _call_grad(call: functools.partial[Any]) -> Any:
+    """Runs a call of `torch.autograd.grad`, and reports it if it may give a step its gradients."""
+    arguments = dict(zip(GRAD_ARGUMENTS, call.args, strict=False)) | call.keywords
+    outputs = _as_list(arguments.get("outputs"))
+    inputs = _as_list(arguments.get("inputs"))
+    if len(outputs) != 1 or not all(isinstance(t, torch.Tensor) for t in (*outputs, *inputs)):
+        return call()
+    (loss,) = outputs
+    # A graph that is kept serves a later pass, as for a gradient penalty. `torch.func.grad` always
+    # keeps its graph, and is the only transform around a loss whose depth is 1.
+    keeps_graph = arguments.get("retain_graph") or arguments.get("create_graph")
+    if loss.numel() != 1 or transform_depth(loss) != int(bool(keeps_graph)):
+        return call()
+    return joined_world().grad_is_called(call, loss, inputs)
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple) else [value]
 
 
 def _params_in(optimizer: Any) -> list[Any]:

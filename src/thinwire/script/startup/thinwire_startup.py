@@ -2,7 +2,10 @@
 
 Python runs this at startup: through `sitecustomize.py` in this folder, which the command puts
 into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
-only modules that Python has already loaded, except for the built-in `atexit` in join mode.
+only modules that Python has already loaded, except for `atexit` and `functools` in join mode.
+
+In join mode it also records which files the process opens, since a script may read its
+configuration before it imports torch.
 """
 
 import os
@@ -22,6 +25,8 @@ AWAITED = {
 """Maps a module to the function of `thinwire.script.prefix` that runs after its import."""
 LOADER_WORKER = "THINWIRE_LOADER_WORKER"
 """The environment variable that marks a loader's worker. It must match `thinwire.base.command`."""
+MAX_OPENED = 50_000
+"""The number of files and folders that are recorded at most."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -82,6 +87,45 @@ class AfterImport:
             _patch_imported(*cls._unpatched.pop(0))
 
 
+class OpenedFiles:
+    """Records the files that this process opens and the folders that it lists, by an audit hook."""
+
+    _is_written: "dict[str, bool]" = {}  # noqa: RUF012
+    _hook: "Any" = None
+    _process = 0
+
+    @classmethod
+    def start(cls) -> None:
+        """Starts the record. A forked child, such as a loader's worker, records nothing."""
+        cls._hook = __import__("functools").partial(cls._record)
+        sys.addaudithook(cls._hook)
+        cls._process = os.getpid()
+
+    @classmethod
+    def take(cls) -> "dict[str, bool]":
+        """Ends the record. Returns each absolute path, and whether it was opened for writing."""
+        if cls._hook is not None:
+            # Python cannot remove an audit hook, but this makes it a built-in that does nothing.
+            cls._hook.__setstate__((__import__("operator").is_, (), {}, None))
+        is_written = cls._is_written
+        cls._is_written = {}
+        return is_written
+
+    @classmethod
+    def _record(cls, event: str, arguments: "tuple[Any, ...]") -> None:
+        if event not in ("open", "os.listdir", "os.scandir") or len(cls._is_written) >= MAX_OPENED:
+            return
+        if os.getpid() != cls._process:
+            cls.take()
+            return
+        try:
+            path = os.path.abspath(os.fsdecode(arguments[0]))
+        except (TypeError, OSError):  # A file descriptor has no path.
+            return
+        is_written = event == "open" and bool(arguments[2] & (os.O_WRONLY | os.O_RDWR))
+        cls._is_written[path] = is_written or cls._is_written.get(path, False)
+
+
 def _patch_imported(name: str, module: "Any") -> None:
     """Patches a module that has just been imported."""
     options = os.environ.get("THINWIRE_RUN")
@@ -127,3 +171,4 @@ def install() -> None:
         sys.meta_path.insert(0, AfterImport)
         if '"launcher"' in os.environ.get("THINWIRE_RUN", "") and LOADER_WORKER not in os.environ:
             __import__("atexit").register(_report_error)
+            OpenedFiles.start()

@@ -7,5 +7,8 @@ objects.py    the user's objects, as the state that a joining machine receives
 wrappers.py   finds the optimizer behind a wrapper of Accelerate or Fabric
 memory.py     checks that the GPU has room for the gradient buffers
 skips.py      lets any optimizer skip a step whose gradient is not finite
+catch_up.py   follows a script through the steps that the run has taken without it
+held_output.py  holds back the checkpoints and metrics that it writes meanwhile
+interrupts.py holds Ctrl-C and SIGTERM back until a step is complete
 step_log.py   writes the file of --log
 """

@@ -41,8 +41,9 @@ class MachineOptions:
         keeps_machines: whether every machine stays in the run, even one that slows it down. This is
             so if the command has `--sync`.
         min_bits: the value of `--min-bits`; 0 without one.
-        kept: the local folder in which this machine has kept training states while it was the
-            deputy, in an earlier start; None if there are no such states.
+        disk: this machine's own folder for training states: the run's folder on the listener, and
+            that of the peer port elsewhere.
+        has_kept_states: whether an earlier start has left states in a peer port's folder.
     """
 
     identity: MachineId
@@ -56,7 +57,8 @@ class MachineOptions:
     settings: Mapping[str, object]
     keeps_machines: bool
     min_bits: float
-    kept: str | None
+    disk: str
+    has_kept_states: bool
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineOptions:
@@ -74,22 +76,27 @@ class MachineOptions:
             settings=options.get("settings", {}),
             keeps_machines=bool(join.get("sync")),
             min_bits=join.get("min_bits") or 0.0,
-            kept=join.get("kept"),
+            disk=join.get("disk", ""),
+            has_kept_states=join.get("has_kept_states", False),
         )
 
     def step_log(self, parameters: int) -> StepLog | None:
         """Returns the writer of the `--log` file, if any. `parameters` counts trained elements."""
         return StepLog(Path(self.log), parameters) if self.log else None
 
-    def kept_states(self, folder: str = "") -> Driver | None:
-        """Opens the training states that this machine has kept as a deputy; None if there are none.
+    def open_disk(self, folder: str = "") -> Driver:
+        """Opens this machine's own folder for training states, which needs no listener.
 
         Args:
             folder: the training's folder in the run's store; "" for the command's first training.
         """
-        if self.kept is None:
-            return None
-        return Driver(open_store(f"{self.kept}{folder}", key=self.key), timeout=0.0)
+        store = open_store(f"{self.disk}{folder}", key=self.key)
+        Path(self.disk).mkdir(0o700, parents=True, exist_ok=True)
+        return Driver(store, timeout=0.0)
+
+    def kept_states(self, folder: str = "") -> Driver | None:
+        """Returns `open_disk` if an earlier start has left states there that the listener lacks."""
+        return self.open_disk(folder) if self.has_kept_states else None
 
     def network(self, traffic: Traffic, channel: Channel) -> TcpNetwork:
         """Returns the network that connects this process to the other machines' processes."""

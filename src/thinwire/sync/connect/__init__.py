@@ -12,7 +12,6 @@ results.py       turns the results of `map` into plain data, and back
 replica.py       the loop's state, in the form that other machines receive
 variables.py     the loop's own variables: `Variables`, and the warning about all others
 rng.py           the global generators: equal on all machines, except while each computes its share
-interrupts.py    holds Ctrl-C and SIGTERM back until a step is complete
 resume.py        chooses the state that an interrupt stores
 sidecar.py       a launcher for a program that `thinwire run` has not started
 export.py        reads the model from a stored state

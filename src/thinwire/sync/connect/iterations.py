@@ -22,9 +22,9 @@ from thinwire.base.private_apis.torch import never_compiled, versions_of
 from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
+from thinwire.sync.common.interrupts import Interrupts
 from thinwire.sync.common.skips import without_effect
 from thinwire.sync.connect.accumulation import Share
-from thinwire.sync.connect.interrupts import Interrupts
 from thinwire.sync.connect.loops import Item, Loops
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session

@@ -223,12 +223,23 @@ class Loops:
         replica = self._replica
         if self._session is None:
             return
+        if self._session.catch_up.first_step and key == AFTER_LOOP:
+            self._hold_output_if_behind(self._session)
         if not self.is_behind:
             replica.starts[key] = replica.rng()
         elif key in replica.starts and (
             key != AFTER_LOOP or replica.loop_position.loop == self._loop_count + 1
         ):
             replica.set_rng(replica.starts[key])
+
+    def _hold_output_if_behind(self, session: Session) -> None:
+        """Holds back what the program writes after a loop, if the run has taken steps since."""
+        position = self._replica.loop_position
+        has_later_steps = position.loop > self._loop_count + (not position.index)
+        if has_later_steps:
+            session.catch_up.hold_output()
+        else:
+            session.catch_up.end(self._replica.position)
 
     def _loop_begins(self, start: int) -> None:
         """Counts a new loop, and sets its position to index `start`, or to that of a held state.
@@ -272,6 +283,7 @@ class Loops:
         position = self._replica.loop_position
         self._is_resumed_step = position is not self._yielded_at and position.index > start
         if self._session is not None and position is not self._yielded_at:
+            self._session.catch_up.end(self._replica.position)
             self._session.loop_continues(self._is_resumed_step)
         self.has_skipped |= self._is_resumed_step and not position.is_over
         self._yielded_at = position

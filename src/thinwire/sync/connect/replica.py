@@ -15,6 +15,7 @@ In addition to the entries of common/objects.py, a state has:
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ import torch
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base import tensor_file
+from thinwire.coordination.machine.program import Program, in_words, own_program
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.sync.common.memory import MeanPlacement
@@ -38,6 +40,8 @@ from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps
 
 GRADIENTS = "grad/"
+PROGRAM = "program"
+"""The key of the script's `Program` in a signature."""
 AFTER_LOOP = 0
 """The key in `LoopReplica.starts` of the code that follows the last complete loop."""
 UNTIMED_STEP = 3600.0
@@ -126,10 +130,19 @@ class LoopReplica:
         return int.from_bytes(checksum.hasher.digest()[:6], "little")
 
     def signature(self) -> Mapping[str, str]:
-        return self.objects.signature()
+        return self.objects.signature() | {PROGRAM: json.dumps(own_program())}
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
-        reason = self.objects.mismatch(signature, "in the run", f"on machine {machine}")
+        of_objects = {name: value for name, value in signature.items() if name != PROGRAM}
+        reason = self.objects.mismatch(of_objects, "in the run", f"on machine {machine}")
+        # Any other argument may tell the program whether to listen or to join.
+        program = Program(*json.loads(signature.get(PROGRAM, "[]")))
+        program = program.with_numbers_only(own_program())
+        own = own_program().with_numbers_only(program)
+        differences = program.other_files(own)
+        differences += program.other_arguments(own, "on that machine", "in the run")
+        if differences and not reason:
+            return f"machine {machine} runs another program: {in_words(differences)}"
         if not (reason or tensor_file.is_plain(self.objects.entries())):
             return "a state_dict has classes that only a pickle could send"
         return reason

@@ -31,6 +31,7 @@ from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, STOPPING, UNDECIDED
+from thinwire.coordination.machine.inputs import report_inputs
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
@@ -48,6 +49,7 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.sync.common.batches import checksum_of_data
 from thinwire.sync.common.carried import CarriedStateWatch
+from thinwire.sync.common.catch_up import CatchUpWatch
 from thinwire.sync.common.memory import compile_kernels
 from thinwire.sync.common.options import MachineOptions
 from thinwire.sync.connect.accumulation import Accumulation, Share
@@ -85,6 +87,11 @@ PARTIAL_GRADIENT = (
     "the last loop has ended in the middle of an accumulation, so the first step after a resume "
     "lacks the other machines' samples of those batches"
 )
+ENDS_BEHIND = (
+    "the program has ended before it reached the run's loop, so it has trained nothing. If it has "
+    "stopped early on scores from loops that it only passed through, write "
+    "`for epoch in run.epochs(n)`"
+)
 NO_EXACT_STATE = (
     "the interrupt has stored no state, since the weights have changed after the last complete "
     "step. The same command continues from the state that was stored before"
@@ -105,6 +112,7 @@ class Session:
         tracker: keeps the status for the launcher.
         accumulation: tracks the gradient that has not been applied yet.
         carried: watches for a state that the model carries between batches.
+        catch_up: holds back the program's output while it passes through completed loops.
         is_skipped: whether some gradient of the current step is not finite.
     """
 
@@ -168,10 +176,11 @@ class Session:
         self._reseed_count = 0
         self.accumulation = Accumulation(replica.objects)
         self.carried = CarriedStateWatch()
+        self.catch_up = CatchUpWatch(self._channel)
         self._agreement = LoopAgreement(identity.machine)
         self._farewells: dict[int, bytes] = {}
         self._has_run_ended = False
-        # Only the machine that has the run's folder stores a state when it is interrupted.
+        # Any other machine gets these once it leads, since they add work to every step.
         self._resume_points = ResumePoints(replica) if identity.listens else None
         self._stored_position: object = None
 
@@ -195,9 +204,12 @@ class Session:
         catch_up = None
         if self.manager.group is None:
             self._replica.means.clear()
-        if self.manager.is_needed():
+        if is_needed := self.manager.is_needed():
             with self._stepper.untimed():
                 catch_up = self._stepper.meet()
+        may_lead = catch_up is None and (is_needed or self.manager.group is None)
+        if may_lead and self._resume_points is None and self.manager.member.leads:
+            self._resume_points = ResumePoints(self._replica)
         if reason := self.manager.why_local:
             raise ConfigError(
                 f"connect() takes only synchronous steps, but {reason}. Name another folder for a "
@@ -212,6 +224,7 @@ class Session:
         """Loads a state that `meet` has returned. `loop` is the program's current loop."""
         if self._resume_points is not None:
             self._resume_points.forget()
+        self.catch_up.step_is_passed(self._replica.position + 1)
         self._replica.load(state, loop)
         self.accumulation.restart()
         self._agreement.state_is_loaded()
@@ -305,8 +318,8 @@ class Session:
             self._resume_points.left_loop_is_over()
 
     def store_interrupted(self, is_within_loop: bool) -> None:
-        """Stores a listener's latest exact state, so that the same command resumes from there."""
-        if self._resume_points is None:
+        """Stores the latest exact state, so that the same command resumes from there."""
+        if self._resume_points is None or not self.manager.keeps_newest_model:
             return
         entries = self._resume_points.latest(is_within_loop)
         if entries is None:
@@ -325,12 +338,8 @@ class Session:
             return
         if not self.accumulation.is_whole and any(name.startswith(GRADIENTS) for name in entries):
             log_warning("partial-resume", PARTIAL_GRADIENT)
-        self._driver.stop_grace = math.inf  # The listener's own disk takes the state.
-        try:
-            with self._replica.overridden_by(entries):
-                self._driver.drive(unless_stopped(self.manager.member.writer.store("state", True)))
-        finally:
-            self._driver.stop_grace = STEP_GRACE
+        with self._replica.overridden_by(entries):
+            self.manager.store_on_disk(self._options.open_disk)
         self._stored_position = position
 
     def close(self, is_complete: bool, signalled: int = 0) -> None:
@@ -341,6 +350,10 @@ class Session:
             signalled: the signal that has interrupted the training; 0 if none has.
         """
         try:
+            is_behind = self.catch_up.holds_output
+            self.catch_up.end(self._replica.position)
+            if is_behind and is_complete and not self.is_stopping:
+                raise ConfigError(ENDS_BEHIND)
             if signalled and not self._channel.is_stopping():
                 self._channel.mark(STOPPING, str(int(signalled)))
             if is_complete and self.tracker.status.taken and not self.is_stopping:
@@ -373,6 +386,7 @@ class Session:
         self._driver.drive(unless_stopped(shapes))
         channel.mark(f"trains.{os.getpid()}")
         channel.mark(FIRST_STEP, str(steps))
+        report_inputs(channel, has_resumed=steps > 0)
         self._await_machines()
         running = [m for m, peer in channel.view().peers.items() if peer.state in RUNNING]
         has_run = partial(has_rounds, optimizer=0, tensor_count=len(trained))

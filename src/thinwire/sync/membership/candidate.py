@@ -173,7 +173,7 @@ class Candidate:
             has_waited = True
             if self._channel.view().stop:
                 self._channel.halt()
-            if is_outbid and not (retry.stands_by_for or member.can_share):
+            if is_outbid and member.why_alone and not retry.stands_by_for:
                 log_standby(bids, "the script's steps cannot be split")
                 yield from self.schedule_retry({*bids}, math.inf)
             elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
@@ -211,7 +211,7 @@ class Candidate:
         The awaited machines may have finished, or the run may be starting again.
         """
         progress = partial(self._member.transfers.update, "model")
-        state = yield from read_newest_state(self._replica.position, progress)
+        state = yield from read_newest_state(self._replica.position, progress, self._replica.steps)
         self.freshness = Freshness.CURRENT
         self.retry.stands_by_for = set()
         if state is None:
@@ -237,15 +237,16 @@ class Candidate:
         if driver is None:
             return None
         progress = partial(self._member.transfers.update, "model")
+        replica = self._replica
         with closing(driver):
-            state = driver.drive(read_newest_state(self._replica.position, progress))
+            state = driver.drive(read_newest_state(replica.position, progress, replica.steps))
         return None if state is None else self._continue_from(state)
 
     def _continue_from(self, state: TrainingState) -> CatchUp:
         self._member.take_whole_steps()
         self._member.has_resumed = True
         self._member.lineage = Lineage()
-        LOG.info("resuming: the run's stored state is at step %d", max(state.steps.values()))
+        LOG.info("resuming: the run's stored state is at step %d", state.steps[max(state.steps)])
         return CatchUp(state.steps, state)
 
     @property
@@ -338,6 +339,9 @@ class Candidate:
         member = self._member
         yield Remove((f"{WANTS}/{want}",))
         yield Remove((f"{OFFERS}/{want}",))
+        if offer.why_alone:
+            member.stop_splitting(offer.why_alone)
+            return None
         if offer.why_refused:
             yield from self._handle_refusal(offer)
             return None

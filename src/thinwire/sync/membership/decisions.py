@@ -17,7 +17,7 @@ from thinwire.sync.group.group import Exchanged
 from thinwire.sync.membership.candidate import Candidate, Freshness
 from thinwire.sync.membership.meeting import Standing, declare_local
 from thinwire.sync.membership.member import Member
-from thinwire.sync.membership.review import Measurements, Reviewer, may_be_local
+from thinwire.sync.membership.review import Measurements, Reviewer
 from thinwire.sync.reducer.frames import Frames, Orders
 from thinwire.sync.state.drift import drift_in
 from thinwire.sync.state.repair import Repairs
@@ -25,7 +25,6 @@ from thinwire.sync.state.repair import Repairs
 MAX_BREAKS = 4
 BREAK_SECONDS = 3600.0
 """A machine leaves the run if it needs a new state `MAX_BREAKS` times within `BREAK_SECONDS`."""
-WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
 MISSED_STEP = (
     "it has missed a step that the others have taken. Its script has skipped optimizer.step() "
     "after the backward pass, or has run an extra backward pass. Decide from the loss whether to "
@@ -44,7 +43,6 @@ class ExchangeDecisions:
         self._candidate = candidate
         self._reviewer = reviewer
         self._repairs = repairs
-        self._may_be_local = True
         self._reload_times: deque[float] = deque(maxlen=MAX_BREAKS)
 
     def follow(self, orders: Orders | None) -> None:
@@ -79,7 +77,6 @@ class ExchangeDecisions:
         headers = frames.headers
         too_slow: set[int] = set()
         if frames.reports:
-            self._may_be_local = may_be_local(frames.reports)
             too_slow = self._reviewer.review(group, exchanged, measurements.workload())
         elif any(header.report for header in headers.values()):
             self._reviewer.request()
@@ -116,10 +113,10 @@ class ExchangeDecisions:
         checks = {m: header.check for m, header in frames.headers.items() if header.check}
         # In a void exchange, the weight checksums may belong to different optimizers.
         drift = None if frames.is_void else drift_in(checks)
-        if drift is not None and self._repairs.writes_buffers(drift) and self._may_be_local:
-            self._member.fall_back(WRITES_BUFFERS)
         has_newcomers = any(header.is_newcomer for header in frames.headers.values())
         self._repairs.exchange_ends(drift, has_newcomers)
+        if drift is not None and self._repairs.is_recurring(drift):
+            self._member.stop_splitting(drift.fault)
         if self._member.fallback is not None:
             return {}
         diverged = dict.fromkeys(frames.missed_steps(), MISSED_STEP) or (

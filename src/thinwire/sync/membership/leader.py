@@ -91,7 +91,7 @@ class Leader:
         wants = (yield from self._await_wants()) if admits and not why_local_steps else {}
         if wants is None:
             return None
-        if wants:
+        if wants and not member.why_alone:
             why_local_steps = yield from self._refuse_mismatches(wants)
         dissolves = admits and not why_local_steps and (yield from self._must_dissolve(wants))
         if wants and not (why_local_steps or dissolves):
@@ -120,7 +120,7 @@ class Leader:
                 solo_bids = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
                 awaited |= {bid.machine for bid in solo_bids if bid not in self._ignored_bids}
             awaited -= {want.machine for want in wants.values()}
-            if not awaited:
+            if not awaited or member.why_alone:
                 break
             time = yield Pause(MAX_POLL)
             self._waits.remind(start_time, time, awaited, "to ask for this machine's state")
@@ -181,6 +181,10 @@ class Leader:
 
     def _answer(self, wants: Wants) -> StoreCoroutine[str]:
         """Answers each want and returns "", or returns why these machines need local steps."""
+        if why_alone := self._member.why_alone:
+            for name, want in wants.items():
+                yield from self._turn_away(name, want, Offer({}, why_alone=why_alone))
+            return ""
         while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
             reason = why_local(costs)
             if (yield from self._why_not_local(reason)):

@@ -38,7 +38,7 @@ WANTS = "steps/wants"
 OFFERS = "steps/offers"
 LOCAL_STEPS = "steps/local"
 INSISTING = "steps/insisting"
-PROTOCOL = b"6"
+PROTOCOL = b"7"
 """The content of a bid. Raise it when members of two releases would not understand each other."""
 WITHDRAWN = b"withdrawn"
 _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
@@ -196,6 +196,7 @@ class Offer(NamedTuple):
         why_later: the reason why the machine must stand by and ask again; otherwise "".
         lineage: the branches of the state's `Lineage`.
         discarded: the number of the machine's own steps that the state lacks.
+        why_alone: the reason why the leader admits no machine any more; otherwise "".
     """
 
     steps: Steps
@@ -209,6 +210,7 @@ class Offer(NamedTuple):
     why_later: str = ""
     lineage: Sequence[Any] = ()
     discarded: int = 0
+    why_alone: str = ""
 
 
 def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:

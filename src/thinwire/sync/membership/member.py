@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from thinwire.algorithm.waits import Wait
-from thinwire.base.warning import warn_once
+from thinwire.base.warning import log_warning, warn_once
 from thinwire.coordination.machine.channel import SYNCHRONOUS, Channel
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
@@ -47,8 +47,8 @@ class Setup:
             or "impossible" for this caller.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
         min_bits: the fewest bits per gradient element that the user allows; 0 for the default.
-        kept_states: accesses the states that this machine's peer port has stored in an earlier
-            start, while it stood in for the listener; None if there are none.
+        kept_states: accesses the states that this machine has stored on its own disk in an earlier
+            start, as a deputy or at an interrupt; None if there are none.
     """
 
     identity: MachineId
@@ -78,7 +78,7 @@ class Member:
         costs: the costs of a step, as of the last review.
         fallback: the decision to take local steps, if any. Once it is set, it never changes.
         expected: the machines to wait for before the next step.
-        can_share: False if only one machine can take the script's steps.
+        why_alone: why only one machine may take the script's steps; "" if they can be split.
         has_met: whether the machine has been in a group, or has given its state to another one.
         has_trained: whether the machine has taken a step.
         has_resumed: whether the machine has loaded a stored state.
@@ -96,7 +96,7 @@ class Member:
         self.costs = StepCosts(0.0, Wait(), 1)
         self.fallback: Fallback | None = None
         self.expected = set(plans[-1].active_machines) - {identity.machine}
-        self.can_share = True
+        self.why_alone = ""
         self.has_met = False
         self.has_trained = False
         self.has_resumed = False
@@ -212,6 +212,17 @@ class Member:
             # Machines that were too slow for synchronous steps may join local steps as newcomers.
             self.assignment = self.assignment._replace(
                 plans=(*earlier_plans, plan.open_to_dropped())
+            )
+
+    def stop_splitting(self, reason: str) -> None:
+        """Leaves all further steps to one machine, unless `reason` is empty.
+
+        The next review tells the other members. The first reason given is kept.
+        """
+        if reason and not self.why_alone:
+            self.why_alone = reason
+            log_warning(
+                "whole-steps", "one machine trains, and any other stands by, since %s", reason
             )
 
     @property

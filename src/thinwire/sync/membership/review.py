@@ -85,7 +85,8 @@ class Reviewer:
         """Returns whether this member's frame for the next exchange must carry a report."""
         view = group.view
         has_same_members = self._membership == (view.group, view.token, group.members)
-        return group.index >= self._next_review_index or not has_same_members
+        is_ending = bool(self._member.why_alone)
+        return group.index >= self._next_review_index or not has_same_members or is_ending
 
     def is_near(self, group: StepGroup) -> bool:
         """Returns whether the exchange that has just ended is one of the last before a review."""
@@ -115,6 +116,10 @@ class Reviewer:
         newcomers = {machine for machine, header in frames.headers.items() if header.is_newcomer}
         exchanges = max(1, *(report.link.exchanges for report in reports.values()))
         steps = self._begin(group, exchanged) / exchanges
+        for report in reports.values():
+            member.stop_splitting(report.why_alone)
+        if member.why_alone:
+            return self._leave_to_leader(group.leader, frames, workload)
         previous_decision = member.assignment.newest.number, member.choice and member.choice.bits
 
         too_slow = self._choose_bits(reports, steps)
@@ -137,6 +142,8 @@ class Reviewer:
     def cost_of_retry(self, reports: Reports, workload: Workload) -> float:
         """Returns the seconds that the group would lose by admitting this machine again."""
         member = self._member
+        if member.why_alone:
+            return math.inf
         local_report = reports[member.machine]
         transfer_seconds = (
             admission.STATE_BYTES * local_report.link.entries * member.link.probed.down
@@ -150,6 +157,21 @@ class Reviewer:
         ):
             return math.inf  # No timing would give it a share.
         return transfer_seconds + MIN_STEPS * local_report.step.seconds
+
+    def _leave_to_leader(self, leader: int, frames: Frames, workload: Workload) -> set[int]:
+        """Gives the leader all samples, and returns the members that may stand by now.
+
+        The others stay until then, since a loader may have cut further batches in advance.
+        """
+        member = self._member
+        reports = frames.reports
+        step_reports = {machine: report.step for machine, report in reports.items()}
+        if any(report.is_last_step for report in reports.values()):
+            return set()
+        if member.assignment.newest.active_machines != [leader]:
+            assignment = only_among([leader], member.assignment, step_reports, workload)
+            member.assignment = assignment or member.assignment
+        return frames.keys() - {leader} if frames.infos[leader].is_whole else set()
 
     def _begin(self, group: StepGroup, exchanged: Exchanged) -> int:
         """Returns the number of exchanges since the last review, and schedules the next at once."""
@@ -185,7 +207,7 @@ class Reviewer:
         # A busy host also delays the messages that others receive from it.
         is_host_busy = any(report.link.is_host_busy for report in reports.values())
         member.choice = member.choice.after_step(
-            costs, may_be_local(reports), elapsed, is_host_busy
+            costs, _may_be_local(reports), elapsed, is_host_busy
         )
         if not member.choice.is_too_slow:
             return set()
@@ -265,7 +287,7 @@ class Reviewer:
             self.solo_step = solo_step_role(self._member.machine, reports, period)
 
 
-def may_be_local(reports: Reports) -> bool:
+def _may_be_local(reports: Reports) -> bool:
     """Returns whether no member has ruled out local steps."""
     return not any(report.link.is_fixed for report in reports.values())
 

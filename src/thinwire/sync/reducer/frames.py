@@ -80,6 +80,10 @@ class ReplicaCheck(NamedTuple):
         weights: a sample of those weights.
         buffers: a sketch of each of those buffers.
         data: a checksum of the dataset's size and classes, and of the latest batch.
+        epsilon: the relative rounding error of the coarsest dtype among the weights.
+        moves: how far this machine's own steps have moved the sampled weights since `since`; empty
+            in its first check.
+        since: the step of the previous check.
     """
 
     step: int = 0
@@ -90,6 +94,9 @@ class ReplicaCheck(NamedTuple):
     weights: Sequence[float] = ()
     buffers: Sequence[Sequence[float]] = ()
     data: int = 0
+    epsilon: float = 0.0
+    moves: Sequence[float] = ()
+    since: int = 0
 
 
 class Orders(NamedTuple):
@@ -160,6 +167,7 @@ class Report(NamedTuple):
         is_contention_clear: whether its solo steps stand out from the noise of its other steps.
         was_timed_alone: whether `step.whole` was timed while no other machine was at work.
         is_last_step: whether the member's script is about to end its training.
+        why_alone: why the member has found that only one machine may train; otherwise "".
     """
 
     step: StepReport = StepReport()
@@ -175,6 +183,7 @@ class Report(NamedTuple):
     is_contention_clear: bool = False
     was_timed_alone: bool = False
     is_last_step: bool = False
+    why_alone: str = ""
 
 
 Reports = Mapping[int, Report]
@@ -405,6 +414,7 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
     is_valid &= {link.asked_bits, link.reachable_bits} <= {0, *WIDTHS}
+    is_valid &= type(report.why_alone) is str
     if not (is_valid and type(link.slowest) is int and type(report.host) is int):
         raise ValueError
     return report
@@ -421,6 +431,9 @@ def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:
         weights=tuple(map(float, parsed.weights)),
         buffers=tuple(tuple(map(float, sketch)) for sketch in parsed.buffers),
         data=int(parsed.data),
+        epsilon=float(parsed.epsilon),
+        moves=tuple(map(float, parsed.moves)),
+        since=int(parsed.since),
     )
 
 

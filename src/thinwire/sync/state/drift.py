@@ -1,8 +1,10 @@
 """Computes a `ReplicaCheck`, and compares the checks of a group's members.
 
 All members apply the same gradient, but their optimizers may round differently. So weights are
-compared by distance. Only the codec's sizes (each element's recent magnitude) must be
-bit-identical, since they decode the gradients.
+compared by distance, and a difference that no rounding explains is a *fault*: the script has
+changed its model by something that only one machine has, such as its samples. Only the
+codec's sizes (each element's recent magnitude) must be bit-identical, since they decode
+the gradients.
 """
 
 from __future__ import annotations
@@ -30,6 +32,23 @@ SKETCH_ENTRIES = 8
 `SKETCH_ENTRIES` numbers each."""
 LARGEST_ENTRY = 1e30
 """A larger element belongs to a mask, and counts as 0."""
+FLOAT32_ROUNDING = 1e-6
+"""The relative error that one optimizer step may leave in a float32 weight."""
+MOVE_TOLERANCE = 0.1
+"""An optimizer that computes in half precision may be off by this fraction of its step."""
+COMPARED_TOGETHER = 16
+"""Moves are compared in runs of this many samples, so that large tensors hide no small one."""
+BUFFER_TOLERANCE = 0.03
+"""A buffer that differs by more than this fraction of its norm is beyond bfloat16 rounding."""
+MOVES_DIFFER = (
+    "the machines' weights keep moving apart by more than rounding can explain. The script must be "
+    "changing them by its own samples or random numbers, or by gradients that it has copied before "
+    "they were averaged"
+)
+BUFFERS_DIFFER = (
+    "the model keeps writing buffers that depend on each machine's samples. If they do not affect "
+    "the training, pass --set buffers=local"
+)
 
 
 class Drift(NamedTuple):
@@ -41,6 +60,7 @@ class Drift(NamedTuple):
         differing: the other members whose tensors are not bit-identical to the reference's.
         weights: the largest distance between their weight samples and the reference's sample.
         buffers: the largest such distance for any one buffer, relative to the buffer's norm.
+        fault: describes a difference that no rounding explains; "" if there is none.
     """
 
     reference: ReplicaCheck
@@ -48,13 +68,14 @@ class Drift(NamedTuple):
     differing: Sequence[int]
     weights: float
     buffers: float
+    fault: str = ""
 
 
 def make_drift_check(
     step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor], sizes: Tensor
 ) -> ReplicaCheck:
     """Returns the check of an optimizer's tensors, and of the sizes of its codec."""
-    sampled_weights = _spread(weights, SAMPLE_ENTRIES)
+    dtypes = {weight.dtype for weight in weights if weight.is_floating_point()}
     sketches = entries_of([_sketch(buffer) for buffer in _spread(buffers, MAX_BUFFERS)])
     return ReplicaCheck(
         step=step,
@@ -62,11 +83,16 @@ def make_drift_check(
         is_finite=are_finite(weights),
         codec=checksum_of_tensors([sizes]),
         model=checksum_of_tensors([*weights, *buffers]),
-        weights=entries_of(
-            [_sample(weight, SAMPLE_ENTRIES // len(sampled_weights)) for weight in sampled_weights]
-        ),
+        weights=sample_of(weights),
         buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
+        epsilon=max([FLOAT32_ROUNDING, *(torch.finfo(dtype).eps for dtype in dtypes)]),
     )
+
+
+def sample_of(weights: Sequence[Tensor]) -> list[float]:
+    """Returns about `SAMPLE_ENTRIES` elements, from the same places on every machine."""
+    sampled = _spread(weights, SAMPLE_ENTRIES)
+    return entries_of([_sample(weight, SAMPLE_ENTRIES // len(sampled)) for weight in sampled])
 
 
 def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
@@ -88,7 +114,26 @@ def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
             differing.append(machine)
             weights = max(weights, distance(check.weights, reference.weights))
             buffers = max([buffers, *map(_relative_distance, check.buffers, reference.buffers)])
-    return Drift(reference, broken, differing, weights, buffers)
+    fault = ""
+    if any(_have_moved_apart(sorted_checks[machine], reference) for machine in differing):
+        fault = MOVES_DIFFER
+    elif buffers > BUFFER_TOLERANCE:
+        fault = BUFFERS_DIFFER
+    return Drift(reference, broken, differing, weights, buffers, fault)
+
+
+def _have_moved_apart(check: ReplicaCheck, reference: ReplicaCheck) -> bool:
+    """Returns whether the same steps have moved two machines' weights differently."""
+    if (check.since, check.step) != (reference.since, reference.step):
+        return False
+    rounding = (check.step - check.since) * max(check.epsilon, reference.epsilon)
+    for start in range(0, min(len(check.moves), len(reference.moves)), COMPARED_TOGETHER):
+        run = slice(start, start + COMPARED_TOGETHER)
+        allowed = MOVE_TOLERANCE * math.hypot(*reference.moves[run])
+        allowed += rounding * math.hypot(*reference.weights[run])
+        if distance(check.moves[run], reference.moves[run]) > allowed:
+            return True
+    return False
 
 
 def distance(first: Sequence[float], second: Sequence[float]) -> float:

@@ -3,6 +3,9 @@
 The optimizer state is not sent: it averages the same gradients on all machines, and forgets its
 rounding errors. The leader alone decides, and never waits. The others wait for its decision only
 until it has moved on, so scripts that save at different moments do not hold each other up.
+
+A repair discards what the other members have done. That is harmless for rounding errors, but would
+hide a *fault*, which is any larger difference; see drift.py. So a second fault ends the splitting.
 """
 
 from __future__ import annotations
@@ -25,25 +28,19 @@ from thinwire.coordination.machine.transfers import TransferMeter
 from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
-from thinwire.sync.state.drift import Drift, distance
+from thinwire.sync.reducer.frames import ReplicaCheck
+from thinwire.sync.state.drift import FLOAT32_ROUNDING, Drift, distance
 from thinwire.sync.state.states import bytes_in, pieces_of
 from thinwire.transport.peers.messages import Kind, Tag
 
-FIRST_CHECKS = (1, 2, 3, 4, 8, 16, 32)
+FIRST_CHECKS = (1, 2, 3, 4, 5, 6, 8, 16, 32)
 CHECK_INTERVAL = 64
 """The members compare weights at these steps after a machine has joined, then at this interval."""
-EARLY_STEPS = 8
-"""Buffers that differ widely within this many steps depend on the samples. The first four steps may
-show nothing, since each machine computes the whole batch in order to time it."""
+CHECKS_AFTER_FAULT = 2
+"""This many steps after a fault are checked, too. The first of them ends with a repair."""
 TOLERANCE = 0.01
 """Weights may differ by this fraction of the distance that they have moved, and a buffer by this
 fraction of its norm."""
-FLOAT32_ROUNDING = 1e-6
-"""Weights that have hardly moved may differ by this share of their norm."""
-BEYOND_ROUNDING = 0.1
-"""No rounding explains a distance of this share of the norm."""
-SUSPICIOUS = 0.03
-"""A relative buffer distance beyond bfloat16 rounding, as when rows of a memory bank differ."""
 TIME_SHARE = 0.02
 SECONDS_FOR_SAVES = 5.0
 """Repairs take at most `TIME_SHARE` of the time. A repair before a save may borrow
@@ -88,6 +85,9 @@ class _DriftWatch:
         were_compared: whether the members' checks have been compared in those steps.
         have_differed: whether any check in those steps has found the members' tensors to differ.
         drift: the drift that a check has found in the current step.
+        faults: the number of checks in those steps that have found a fault.
+        checks_until: a check is due after every step up to this value of `steps`.
+        previous: this machine's previous check, with its weights moved by any repair since.
         sent: the weights that this machine has most recently sent since the last exchange.
         next_repair_at: the time by which all transfers so far amount to only `TIME_SHARE` of the
             elapsed time.
@@ -98,6 +98,9 @@ class _DriftWatch:
     were_compared: bool = False
     have_differed: bool = False
     drift: Drift | None = None
+    faults: int = 0
+    checks_until: int = 0
+    previous: ReplicaCheck | None = None
     sent: _SentWeights | None = None
     next_repair_at: float = -math.inf
 
@@ -128,7 +131,6 @@ class Repairs:
         self._occasions: Counter[str] = Counter()
         self._sent_bytes = 0
         self._has_logged = False
-        self._has_warned = False
 
     def exchange_ends(self, drift: Drift | None, has_newcomers: bool) -> None:
         """Records the drift that an exchange has found, and whether newcomers took part."""
@@ -142,6 +144,9 @@ class Repairs:
             if drift.differing:
                 watch.have_differed = True
                 watch.drift = drift
+            if drift.fault and not has_newcomers:
+                watch.faults += 1
+                watch.checks_until = watch.steps + CHECKS_AFTER_FAULT
         for watch in self._watches.values():
             watch.sent = None
             if has_newcomers:  # All members must have the same history.
@@ -149,11 +154,13 @@ class Repairs:
                 watch.were_compared = False
                 watch.have_differed = False
                 watch.drift = None
+                watch.faults = 0
+                watch.checks_until = 0
+                watch.previous = None
 
-    def writes_buffers(self, drift: Drift) -> bool:
-        """Returns whether buffers differ so much and so soon that they must depend on the data."""
-        is_early = self._watches[drift.reference.optimizer].steps <= EARLY_STEPS
-        return is_early and drift.buffers > BEYOND_ROUNDING
+    def is_recurring(self, drift: Drift) -> bool:
+        """Returns whether a drift that `exchange_ends` has recorded is not the first fault."""
+        return bool(drift.fault) and self._watches[drift.reference.optimizer].faults > 1
 
     def have_differed(self, optimizer: int) -> bool:
         """Returns whether the members are known to round this optimizer's steps differently."""
@@ -172,7 +179,28 @@ class Repairs:
         watch = self._watches[optimizer]
         watch.steps += 1
         watch.drift = None
-        return watch.steps in FIRST_CHECKS or watch.steps % CHECK_INTERVAL == 0
+        is_early = watch.steps in FIRST_CHECKS or watch.steps <= watch.checks_until
+        return is_early or watch.steps % CHECK_INTERVAL == 0
+
+    def with_moves(self, check: ReplicaCheck) -> ReplicaCheck:
+        """Adds to this machine's newest check how its weights have moved since the previous one."""
+        watch = self._watches[check.optimizer]
+        previous = watch.previous
+        watch.previous = check
+        if previous is None or len(previous.weights) != len(check.weights):
+            return check
+        moves = [now - then for now, then in zip(check.weights, previous.weights, strict=True)]
+        return check._replace(moves=moves, since=previous.step)
+
+    def weights_are_replaced(
+        self, optimizer: int, before: Sequence[float], after: Sequence[float]
+    ) -> None:
+        """Keeps a repair out of the next moves, given samples of the weights around that repair."""
+        watch = self._watches[optimizer]
+        if watch.previous is not None:
+            samples = zip(watch.previous.weights, before, after, strict=False)
+            weights = [then + new - old for then, old, new in samples]
+            watch.previous = watch.previous._replace(weights=weights)
 
     def repair(
         self,
@@ -218,7 +246,9 @@ class Repairs:
         watch = self._watches[occasion.optimizer]
         start_time = yield from now()
         size = bytes_in(weights)
-        if occasion.name == AFTER_STEP:
+        if watch.drift is not None and watch.drift.fault:
+            is_wanted = True
+        elif occasion.name == AFTER_STEP:
             is_wanted = watch.is_far and start_time >= watch.next_repair_at
         else:
             is_wanted = start_time + SECONDS_FOR_SAVES / TIME_SHARE >= watch.next_repair_at
@@ -245,23 +275,15 @@ class Repairs:
         # The others need as long to unpack the pieces, in addition to the time on their links.
         seconds = 2 * (time - start_time) + size * per_byte * len(group.members) / 2
         watch.next_repair_at = max(watch.next_repair_at, time) + seconds / TIME_SHARE
-        if watch.drift is not None and watch.is_far:
+        if watch.drift is not None and (watch.is_far or watch.drift.fault):
             self._log(watch.drift)
 
     def _log(self, drift: Drift) -> None:
         is_reference = self._machine not in drift.differing
         reference = f"machine {self._machine}" if is_reference else "the other machines"
         text = f"the weights of machines {drift.differing} differ from those of {reference}"
-        norm = math.hypot(*drift.reference.weights)
-        is_rounding = drift.weights <= BEYOND_ROUNDING * norm and drift.buffers <= SUSPICIOUS
-        if is_rounding and not self._has_logged:
+        if drift.fault:
+            log_warning("machines-differ", "%s by more than rounding, and are replaced", text)
+        elif not self._has_logged:
             self._has_logged = True
             LOG.info("%s, and are replaced from time to time", text)
-        if not (is_rounding or self._has_warned):
-            self._has_warned = True
-            log_warning(
-                "machines-differ",
-                "%s by more than rounding, and are replaced from time to time. If the script "
-                "updates weights or buffers directly from its samples, the other machines' updates "
-                "are lost", text,
-            )  # fmt: skip

@@ -13,6 +13,7 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -128,10 +129,28 @@ def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | 
         return None
 
 
-def read_newest_state(after: int, progress: Progress) -> StoreCoroutine[TrainingState | None]:
-    """Returns the newest intact state whose position is greater than `after`, or None."""
+def read_steps(name: str) -> StoreCoroutine[Steps]:
+    """Returns the step counts of the state with this name; none if its index is damaged."""
+    try:
+        steps, _ = json.loads((yield from get(f"{STATES}/{name}")) or b"")
+        return steps_in(steps)
+    except (ValueError, TypeError, AttributeError):
+        return {}
+
+
+def read_newest_state(
+    after: int, progress: Progress, least_steps: Steps = MappingProxyType({})
+) -> StoreCoroutine[TrainingState | None]:
+    """Returns the newest intact state whose position is greater than `after`, or None.
+
+    A script cannot go back, so no optimizer may have fewer steps there than in `least_steps`. The
+    position does not show that while a resumed script has met only some of its optimizers.
+    """
     for name in reversed((yield from stored_states())):
         if position_of(name) <= after:
+            break
+        steps = yield from read_steps(name)
+        if steps and any(steps.get(number, 0) < least for number, least in least_steps.items()):
             break
         if (state := (yield from read_state(f"{STATES}/{name}", progress))) is not None:
             return state

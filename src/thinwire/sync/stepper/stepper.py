@@ -54,7 +54,7 @@ from thinwire.sync.reducer.means import Means
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.reducer.skips import SkipWatch
 from thinwire.sync.reducer.statistics import read_statistics, write_statistics
-from thinwire.sync.state.drift import make_drift_check
+from thinwire.sync.state.drift import make_drift_check, sample_of
 from thinwire.sync.state.repair import Occasion
 from thinwire.sync.stepper.summary import Advice, StepSummary
 
@@ -506,7 +506,8 @@ class Stepper:
         is_due = self.manager.repairs.step_ends(optimizer) or was_skipped or is_next_to_last
         if is_due and (mean := self._means.by_number.get(state.mean)) is not None:
             weights, buffers = self._caller.compared_tensors(optimizer)
-            state.check = make_drift_check(step, optimizer, weights, buffers, mean.codec.sizes)
+            check = make_drift_check(step, optimizer, weights, buffers, mean.codec.sizes)
+            state.check = self.manager.repairs.with_moves(check)
 
     def repair(self, occasion: Occasion) -> None:
         """Gives the model the leader's weights, if the machines have drifted apart too far."""
@@ -521,10 +522,15 @@ class Stepper:
             return
         with self.untimed(), self.waiting():
             received = self.manager.repair(occasion, tensors)
+        if not received:
+            return
+        weights, _ = self._caller.compared_tensors(occasion.optimizer)
+        before = sample_of(weights)
         for name, tensor in tensors.items():
             if name in received and received[name].shape == tensor.shape:
                 tensor.data.copy_(received[name])  # Another optimizer's graph may still hold it.
                 self.repaired.add(occasion.optimizer)
+        self.manager.repairs.weights_are_replaced(occasion.optimizer, before, sample_of(weights))
 
     # The end.
 

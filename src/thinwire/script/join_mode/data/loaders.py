@@ -178,6 +178,7 @@ class MachineData:
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
         probes: for each source line whose loader is sharded, a probe of its first dataset.
+        first_digest: the digest of the last batch that was loaded before the first backward pass.
         digests: the digests of the first training batches, until a round sends them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
@@ -229,7 +230,7 @@ class MachineData:
         self.roles = LoaderRoles(self.activity)
         self.wants_split = wants_split and self.sharding_enabled
         if self.wants_split and agree is not None:
-            self.activity.rng = ScriptRNG(machine, self._is_alone, self._may_split_steps, agree)
+            self.activity.rng = ScriptRNG(machine, self._keeps_rng, self._may_split_steps, agree)
         self.is_elastic = is_elastic
         self.step_sampler = StepSampler(machine, logs=is_first_rank)
         self.splitter = StepSplitter(
@@ -242,6 +243,7 @@ class MachineData:
         self.compares_batches = self.sharding_enabled
         self.sharded_loaders: dict[str, LoaderRole] = {}
         self.probes: dict[str, Probe] = {}
+        self.first_digest = 0
         self.digests: list[int] = []
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}
@@ -253,7 +255,11 @@ class MachineData:
         self._loader_depth = _LoaderDepth()
         self._shapes: Sequence[MachineShape] = ()
 
-    def _is_alone(self) -> bool:
+    def _keeps_rng(self) -> bool:
+        # A script without a loader draws its own batches, which must differ between machines.
+        is_first_step = self.splitter.is_in_whole_first_step and self._may_split_steps()
+        if is_first_step and (self.splits_steps or self.roles.likeliest_training_loader()):
+            return True
         has_others = bool(self.plans) and len(self.plans[-1].members) > 1
         return self.is_elastic and self.machine == 0 and not has_others
 

@@ -547,6 +547,8 @@ class LoaderPass(Iterator[Any]):
         role = self.role
         activity = self._activity
         activity.count("fetches")
+        if not activity.counts.backward and torch.is_grad_enabled():
+            data.first_digest = digest_of(batch)
         self._counts_at_last_fetch = activity.counts
         self._grad_at_last_fetch = torch.is_grad_enabled()
         self._fetches += 1

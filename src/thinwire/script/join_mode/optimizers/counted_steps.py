@@ -69,6 +69,11 @@ class CountedSteps:
         return 0
 
     @property
+    def is_behind(self) -> bool:
+        """Whether the weights belong to another step than the script's, for any optimizer."""
+        return False
+
+    @property
     def why_local(self) -> str:
         """Why the run has turned from synchronous steps to local ones; "" if it has not."""
         return ""

@@ -7,22 +7,27 @@ is to let it train alone, without rounds, until another machine arrives.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+import os
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.command import command_options
+from thinwire.coordination.machine.channel import SAVED
+from thinwire.coordination.machine.inputs import read_files, report_inputs
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.origin import Origin, OriginCheck, name_of_run
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.state.phases import Phase, has_rounds, read_newest_phase
 from thinwire.coordination.state.trainings import begin_training
+from thinwire.coordination.store.calls import unless_stopped
 from thinwire.local_steps.store_rounds.opening import find_run
-from thinwire.local_steps.worker.held import params_of, steps_taken
+from thinwire.local_steps.worker.held import params_of, steps_taken, training_in
 from thinwire.script.follower import ScriptFollower
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
@@ -33,7 +38,6 @@ from thinwire.script.join_mode.optimizers.state import (
     IN_DATA,
     OPTIMIZER,
     RUN,
-    training_in,
 )
 from thinwire.script.join_mode.process.board import MachineBoard
 from thinwire.script.join_mode.process.fallback import confirm_split
@@ -41,22 +45,24 @@ from thinwire.script.join_mode.process.machine import (
     own_identity,
     own_ranks,
 )
-from thinwire.script.join_mode.process.recipe import (
-    TrainingRecipe,
-    check_data_between_systems,
-    check_recipe,
+from thinwire.script.join_mode.process.optimizer_starts import (
+    OptimizerStart,
+    number_among,
+    read_starts,
+    store_start,
 )
+from thinwire.script.join_mode.process.recipe import read_recipe
 from thinwire.script.join_mode.process.store import (
-    newest_phase,
     of_first_rank,
     open_driver,
     own_training,
     training_driver,
 )
+from thinwire.script.join_mode.process.training_check import TrainingCheck
 from thinwire.script.join_mode.progress.reporter import Reporter
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
-from thinwire.transport.listener.address import SCHEME
+from thinwire.sync.state.states import Steps
 
 Counted = TypeVar("Counted", bound=CountedSteps)
 
@@ -72,6 +78,8 @@ class OptimizerRegistry:
     Attributes:
         sample_counts: the number of samples that all machines together have trained on.
         reporter: reports the script's progress to the launcher; None if this host has no launcher.
+        training_check: compares this machine with the run; None if this host has no launcher.
+        synchronous_steps: returns the step counts of the optimizers with synchronous steps.
         new: maps each optimizer that was created since the last step to the count of backward
             passes at its creation.
         numbers: the numbers that identify the optimizers that have trained.
@@ -86,6 +94,8 @@ class OptimizerRegistry:
         self.sample_counts = SampleCounts()
         launcher = launcher_channel()
         self.reporter = Reporter(launcher, data, self.sample_counts) if launcher else None
+        self.training_check = TrainingCheck(data, launcher) if launcher else None
+        self.synchronous_steps: Callable[[], Steps] = dict
         self.new: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self.numbers: list[int] = []
         self.step_of_trainer = 0
@@ -125,25 +135,52 @@ class OptimizerRegistry:
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number in the script. A resumed script may skip earlier ones."""
         saved = LOADED_STATES[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED_STATES else None
-        param_count = len(params_of(optimizer))
         used = self.numbers
-        if saved and not used and not newest_phase(saved, param_count, *own_ranks()).trained:
-            saved = None  # The checkpoint is from another run. In this run, the optimizer is first.
-        return max(used, default=-1) + 1 if saved is None or saved in used else saved
+        if not used:
+            return int(of_first_rank(partial(self._first_number, optimizer, saved), *own_ranks()))
+        return max(used) + 1 if saved is None or saved in used else saved
 
-    def arrive(self, optimizer: Optimizer, number: int, is_synchronous: bool = False) -> bool:
+    def _first_number(self, optimizer: Optimizer, saved: int | None) -> int:
+        """Returns the number of this process's first optimizer. Its checkpoint names `saved`."""
+        channel = launcher_channel()
+        if saved == 0 or (saved is None and channel is None):
+            return 0
+        drive = training_driver().drive
+        starts = drive(read_starts())
+        if saved is not None:
+            seed = command_options()["join"]["seed"]
+            is_of_run = saved in starts or LOADED_STATES[optimizer].get(RUN) == name_of_run(seed)
+            phase = drive(read_newest_phase(saved, len(params_of(optimizer))))
+            # If the checkpoint is from another run, the optimizer is the first of this run.
+            return saved if is_of_run or phase.trained else 0
+        if not starts:
+            return 0
+        assert channel is not None
+        is_alone = not any(peer.state == "training" for peer in channel.view().peers.values())
+        is_back = is_alone and drive(read_recipe(max(starts), self.data.machine)) is not None
+        return number_among(starts, OptimizerStart.of(optimizer, {}), is_back)
+
+    def arrive(
+        self,
+        optimizer: Optimizer,
+        number: int,
+        models: Sequence[nn.Module],
+        is_synchronous: bool = False,
+    ) -> bool:
         """Brings an optimizer into the run, and returns whether it begins with other machines.
 
         Args:
             optimizer: the optimizer, which is about to take its first step.
             number: the optimizer's number, from `number_of`.
+            models: the modules that the optimizer trains.
             is_synchronous: whether the optimizer is going to take synchronous steps.
 
         Raises:
-            ConfigError: an elastic run trains something else; or the optimizer has
-                loaded a checkpoint of another run.
+            ConfigError: the run trains something else; or the optimizer has loaded a checkpoint of
+                another run.
         """
         data = self.data
+        read_files()  # Ends the record of files, on every rank.
         data.training_begins()
         confirm_split(data)
         if number not in self._origins and (not self.numbers or self.steps_of(optimizer)):
@@ -151,14 +188,24 @@ class OptimizerRegistry:
             self._origins[number] = of_first_rank(check, *own_ranks())
         if not (data.splits_steps or data.is_elastic) or self.reporter is None:
             return True
-        find = partial(self._find_first_members, optimizer, number, is_synchronous)
+        find = partial(self._find_first_members, optimizer, number, models, is_synchronous)
         members = of_first_rank(find, *own_ranks())
+        self.note_start(optimizer, number)
         if members and data.is_elastic and not self.follower.rounds:
             active_machines = members[: data.step_sampler.cut.capacity or None]
             data.step_sampler.plans = [
                 Plan.equal(data.plans[-1].unit, active_machines, data.machines)
             ]
         return bool(members)
+
+    def note_start(self, optimizer: Optimizer, number: int) -> None:
+        """Stores how an optimizer begins, for a script that resumes without the earlier ones."""
+        channel = launcher_channel()
+        if channel is None or own_ranks()[0] or self.steps_of(optimizer):
+            return
+        if self.data.splits_steps and (channel.view().is_connected or not self.numbers):
+            start = OptimizerStart.of(optimizer, self.synchronous_steps())
+            training_driver().drive(unless_stopped(store_start(number, start)))
 
     def origin_of(self, number: int) -> str:
         """Returns the name of the run for the checkpoints of the optimizer with this number."""
@@ -180,7 +227,7 @@ class OptimizerRegistry:
         return training_driver().drive(check.admit(origin, may_wait=not self.numbers))
 
     def _find_first_members(
-        self, optimizer: Optimizer, number: int, is_synchronous: bool
+        self, optimizer: Optimizer, number: int, models: Sequence[nn.Module], is_synchronous: bool
     ) -> list[int]:
         """Announces an optimizer to the run, and returns the machines with which it begins.
 
@@ -188,7 +235,7 @@ class OptimizerRegistry:
         result includes this machine, or is empty if the optimizer begins alone, without rounds.
 
         Raises:
-            ConfigError: an elastic run trains something else.
+            ConfigError: the run trains something else.
         """
         data = self.data
         channel = launcher_channel()
@@ -201,16 +248,9 @@ class OptimizerRegistry:
         arrival = make_arrival(optimizer, number)
         drive = training_driver().drive
         if data.is_elastic:
-            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
             drive(arrival.await_first_machine())
-            drive(check_recipe(recipe, data.machine, number, channel.view().peers))
-        elif data.splits_steps and command_options()["join"]["where"].startswith(SCHEME):
-            recipe = TrainingRecipe.of(data, optimizer, resumes=True)
-            drive(
-                check_data_between_systems(
-                    recipe, own_identity(), number, lambda: channel.view().peers
-                )
-            )
+        assert self.training_check is not None
+        self.training_check.check(optimizer, number, steps, models)
         self.reporter.begins(number, steps, is_first=True)
         self.reporter.tracker.trains(folder, is_alone=False)
         nbytes = sum(p.nbytes for p in training_in(optimizer))
@@ -271,6 +311,8 @@ class OptimizerRegistry:
             last_step = self.data.last_step if self.data.has_trainer else 0
             self.reporter.is_behind(plain.steps_behind, trains=not plain.was_idle)
             self.reporter.stepped(plain.phase.optimizer, plain.steps, last_step, 1.0)
+            if plain.was_idle or self.reporter.catch_up.first_step:
+                self.reporter.follow_catch_up(plain.was_idle, plain.is_behind)
 
     def training_begins(self, script_steps: int) -> None:
         """Tells the launcher of the first optimizer that trains; only the first rank calls it."""
@@ -281,6 +323,10 @@ class OptimizerRegistry:
             self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
         if (channel := launcher_channel()) is not None:
             begin_training(channel, own_training(), script_steps)
+            report_inputs(channel, has_resumed=script_steps > 0)
+            self.follower.saves.on_file = lambda path: channel.mark(
+                SAVED, json.dumps(os.path.abspath(path))
+            )
 
     def _ended_alone(self, phase: Phase) -> None:
         assert self.reporter is not None

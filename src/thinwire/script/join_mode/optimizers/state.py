@@ -41,7 +41,7 @@ from thinwire.local_steps.store_rounds.metadata import (
     ScriptProgress,
     UpdateInfo,
 )
-from thinwire.local_steps.worker.held import params_of, steps_taken
+from thinwire.local_steps.worker.held import params_of, steps_taken, training_in
 from thinwire.local_steps.worker.site import local
 from thinwire.script.ending import all_agree
 from thinwire.script.join_mode.data.loaders import MachineData
@@ -66,11 +66,6 @@ LOCAL_RANKS_TIMEOUT = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
 Rates = Sequence[Any]
 """The learning rate of each parameter group, or None for a group without one."""
-
-
-def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """Returns the tensors that an optimizer's next step may update."""
-    return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
 
 
 def with_position(

@@ -1,37 +1,46 @@
 """Refuses a machine that would train something different from the other machines.
 
     machines/recipes/0/2    the `TrainingRecipe` of machine 2 for the script's optimizer 0
-    machines/data/0/2.917   the same for one incarnation, if the number of machines is fixed
 
-In an elastic run the check happens before the other machines learn of the new one, so their
-training is not disturbed.
+The check happens before the other machines learn of the new one, so their training is not
+disturbed.
 """
 
 from __future__ import annotations
 
 import json
-import sys
-import zlib
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
+from itertools import product
 from typing import NamedTuple
 
 from torch.optim import Optimizer
 
 from thinwire.base.command import command_options
-from thinwire.base.files import encoding_of
+from thinwire.base.log import LOG
 from thinwire.base.platforms import native
 from thinwire.base.text import one_line
-from thinwire.coordination.machine.channel import RUNNING
+from thinwire.base.warning import warn_once
+from thinwire.coordination.machine.channel import RUNNING, Channel
 from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.machine.program import Program, in_words, own_program
 from thinwire.coordination.membership.peers import Peers
-from thinwire.coordination.store.calls import Names, StoreCoroutine, get, replace_object
+from thinwire.coordination.membership.rendezvous import START_TIMEOUT
+from thinwire.coordination.store.calls import (
+    MIN_POLL,
+    Names,
+    Pause,
+    StoreCoroutine,
+    get,
+    now,
+    replace_object,
+)
 from thinwire.coordination.store.layout import numbers
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.process.first_result import FirstResult, are_equal
 from thinwire.script.join_mode.watch.advice import SEED_HINT
 from thinwire.script.join_mode.watch.content import Probe, differing_samples
 
@@ -48,6 +57,10 @@ BETWEEN_SYSTEMS = (
     "which git may have changed to CRLF; their order, which needs sorted(paths, "
     "key=Path.as_posix); and their encoding, which needs encoding='utf-8'"
 )
+OTHER_BEHAVIOR = (
+    "No file explains that, so look at environment variables and installed packages. If the script "
+    "draws from a generator that has no seed, seed it"
+)
 
 
 class TrainingRecipe(NamedTuple):
@@ -57,24 +70,30 @@ class TrainingRecipe(NamedTuple):
         facts: the values to compare, keyed by their names in error messages. A value that the
             machine does not know is left out.
         probe: a summary of a few samples of the dataset; see `probe_dataset`.
+        program: the script's arguments, modules and text files.
+        first_results: the result of this process's first step, if that was this optimizer's. After
+            a resume it is followed by the result of step 0, which a newcomer will compute.
+        incarnation: identifies the start of the machine's command.
     """
 
     facts: dict[str, str]
     probe: Probe
+    program: Program = Program()
+    first_results: tuple[FirstResult, ...] = ()
+    incarnation: int = 0
 
     @staticmethod
     def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
         """Returns the recipe of this process at an optimizer's first step."""
         options = command_options()
         facts = {
-            "the checksum of the script's file": _checksum_of_script(),
-            "the method of `thinwire run`": json.dumps(
-                [options.get(name) for name in ("preset", "arguments", "settings")], sort_keys=True
-            ),
             SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
             "what is split": data.step_sampler.cut.in_words,
             SYSTEM: native.NAME,
         }
+        if data.is_elastic:
+            method = [options.get(name) for name in ("preset", "arguments", "settings")]
+            facts["the method of `thinwire run`"] = json.dumps(method, sort_keys=True)
         probe: Probe = []
         for open_pass in [p for p in data.open_passes() if p.is_training_pass()][:1]:
             batch, probe = open_pass.first_samples()
@@ -87,10 +106,30 @@ class TrainingRecipe(NamedTuple):
         if not resumes:  # On a resume, a schedule may have changed these values.
             facts["the number of parameters"] = f"{sum(p.numel() for p in params_of(optimizer)):,}"
             facts |= {f"{n} of the optimizer": v for n, v in settings_of(optimizer).items()}
-        return TrainingRecipe({name: value for name, value in facts.items() if value}, probe)
+        known_facts = {name: value for name, value in facts.items() if value}
+        recipe = TrainingRecipe(known_facts, probe, own_program(), (), options["join"]["life"])
+        # Unless steps are split, each machine may read a different part of the data.
+        return recipe if data.splits_steps else recipe.with_files({})
+
+    def with_files(self, files: Mapping[str, str]) -> TrainingRecipe:
+        """Returns this recipe with other `Program.files`."""
+        return self._replace(program=self.program._replace(files=files))
+
+    def resuming(self, earlier: TrainingRecipe | None) -> TrainingRecipe:
+        """Returns the recipe of a process that has resumed, given the machine's previous one."""
+        earlier = earlier or TrainingRecipe({}, [])
+        # Any other file may belong to this machine's checkpoint.
+        files = {n: value for n, value in self.program.files.items() if n in earlier.program.files}
+        recipe = self.with_files(files)
+        if self.difference(earlier) or self.program.other_arguments(earlier.program):
+            return recipe
+        at_start = (result for result in earlier.first_results if not result.step)
+        return recipe._replace(first_results=(*self.first_results, *at_start))
 
     def difference(self, other: TrainingRecipe) -> str:
-        """Describes the first difference from another machine's recipe; "" if there is none."""
+        """Describes how another recipe differs, except in its arguments; "" if it does not."""
+        if files := self.program.other_files(other.program):
+            return in_words(files)
         for name, value in self.facts.items():
             other_value = other.facts.get(name, value)
             if name not in (SYSTEM, FILES) and other_value != value:
@@ -108,18 +147,24 @@ class TrainingRecipe(NamedTuple):
                 f"{differing} of {compared} samples of the training data have different content, "
                 "as when a list of files is not sorted"
             )
+        for own, result in product(self.first_results, other.first_results):
+            if not own.why_incomparable(result):
+                return own.difference(result)
         return ""
 
-    def difference_between_systems(self, other: TrainingRecipe) -> str:
-        """Describes how the data differs on another operating system, ignoring all other facts."""
-        if self._other_system(other) is None:
-            return ""
-        facts = {n: value for n, value in self.facts.items() if n in (SYSTEM, FILES, SIZE)}
-        return self._replace(facts=facts).difference(other)
+    def has_loaded_weights(self, earlier: TrainingRecipe) -> bool:
+        """Returns whether this process begins at step 0 with other weights than an earlier one."""
+        return any(
+            (own.step, own.seed) == (result.step, result.seed)
+            and not (own.step or are_equal(own.weights, result.weights))
+            for own, result in product(self.first_results, earlier.first_results)
+        )
 
     def advice(self, other: TrainingRecipe, difference: str) -> str:
         """Returns advice on how to fix a `difference`."""
-        advice = "Give it the same script, arguments and data"
+        advice = "Give it the same files, arguments and data"
+        if difference.startswith("with the same weights"):
+            return OTHER_BEHAVIOR
         if difference.startswith(SHAPE):
             return f"{advice}. Machines that must differ in this need --machines N on the first"
         if "training data" in difference or "of the data" in difference:
@@ -140,72 +185,86 @@ class TrainingRecipe(NamedTuple):
         return own_checksums[:1] == other_checksums[:1] and own_checksums != other_checksums
 
 
-def _checksum_of_script() -> str:
-    """Checksums the script, ignoring comment lines and line ends; "" for an installed program."""
-    file = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
-    if file.suffix == ".py" and not {"site-packages", "dist-packages"} & {*file.parts}:
-        with suppress(OSError):
-            source = file.read_bytes()
-            lines = source.decode(encoding_of(source), "replace").splitlines()
-            code = [line.rstrip() for line in lines if line.strip()[:1] not in ("", "#")]
-            return f"{zlib.crc32(repr(code).encode()):08x}"
-    return ""
+def read_recipe(optimizer: int, machine: int) -> StoreCoroutine[TrainingRecipe | None]:
+    """Returns a machine's stored recipe; None if it is missing or damaged."""
+    data = yield from get(f"{RECIPES}/{optimizer}/{machine}")
+    with suppress(ValueError, TypeError):
+        recipe = TrainingRecipe(*json.loads(data or b""))
+        return recipe._replace(
+            facts=dict(recipe.facts),
+            program=Program(*map(dict, recipe.program)),
+            first_results=tuple(FirstResult(*result) for result in recipe.first_results),
+        )
+    return None
 
 
 def check_recipe(
-    recipe: TrainingRecipe, machine: int, optimizer: int, peers: Peers
+    recipe: TrainingRecipe, identity: MachineId, optimizer: int, peers: Peers
 ) -> StoreCoroutine[None]:
     """Stores this machine's recipe; raises a ConfigError if the run's recipe differs."""
-    folder = f"{RECIPES}/{optimizer}"
-    stored = numbers((yield Names(folder)))
-    references = [m for m in stored if m in peers and peers[m].state == "training"]
+    if (reference := (yield from _find_reference(identity, optimizer, peers))) is not None:
+        _compare(recipe, identity, *reference)
+    yield from replace_object(
+        f"{RECIPES}/{optimizer}/{identity.machine}", json.dumps(recipe).encode()
+    )
+
+
+def await_first_recipe(machine: int, optimizer: int, channel: Channel) -> StoreCoroutine[None]:
+    """Waits for the recipe of the lowest of the machines that start together."""
+    start_time = time = yield from now()
+    while time - start_time < START_TIMEOUT:
+        running = {m: peer for m, peer in channel.view().peers.items() if peer.state in RUNNING}
+        first = min([machine, *running])
+        if first == machine or any(peer.state == "training" for peer in running.values()):
+            return
+        recipe = yield from read_recipe(optimizer, first)
+        if recipe is not None and recipe.incarnation == running[first].incarnation:
+            return
+        time = yield Pause(MIN_POLL + (time - start_time) / 10)
+
+
+def _find_reference(
+    identity: MachineId, optimizer: int, peers: Peers
+) -> StoreCoroutine[tuple[int, TrainingRecipe] | None]:
+    """Returns the machine whose recipe is the run's, and that recipe; None if there is none."""
+    stored = numbers((yield Names(f"{RECIPES}/{optimizer}")))
+    running = [m for m in stored if m in peers and peers[m].state in RUNNING]
+    for machine in running:
+        recipe = yield from read_recipe(optimizer, machine)
+        # The user may have changed all machines' scripts since an earlier start.
+        if recipe is not None and recipe.incarnation == peers[machine].incarnation:
+            return machine, recipe
     # While no machine trains, the user may correct the script on a machine that was in the run.
-    if not references and machine not in stored:
-        references = stored
-    for reference in references[:1]:
-        yield from _compare(recipe, reference, f"{folder}/{reference}", recipe.difference)
-    yield from replace_object(f"{folder}/{machine}", json.dumps(recipe).encode())
-
-
-def check_data_between_systems(
-    recipe: TrainingRecipe, identity: MachineId, optimizer: int, peers: Callable[[], Peers]
-) -> StoreCoroutine[None]:
-    """Raises a ConfigError if a running machine with another operating system has different data.
-
-    This check is for runs with a fixed number of machines, which start at the same time. Each
-    machine stores its recipe before it reads the others, so in any pair at least one machine finds
-    the other's recipe.
-    """
-    folder = f"machines/data/{optimizer}"
-    name = f"{folder}/{identity.machine}.{identity.incarnation}"
-    yield from replace_object(name, json.dumps(recipe).encode())
-    for machine, peer in peers().items():
-        if peer.state in RUNNING:
-            other_name = f"{folder}/{machine}.{peer.incarnation}"
-            yield from _compare(recipe, machine, other_name, recipe.difference_between_systems)
-
-
-def _read_recipe(name: str) -> StoreCoroutine[TrainingRecipe | None]:
-    """Returns a stored recipe; None if it is missing or damaged."""
-    data = yield from get(name)
-    with suppress(ValueError, TypeError):
-        facts, probe = json.loads(data or b"")
-        return TrainingRecipe(dict(facts), probe)
+    if identity.is_elastic and stored and not running and identity.machine not in stored:
+        recipe = yield from read_recipe(optimizer, stored[0])
+        return recipe and (stored[0], recipe)
     return None
 
 
 def _compare(
-    recipe: TrainingRecipe, machine: int, name: str, describe: Callable[[TrainingRecipe], str]
-) -> StoreCoroutine[None]:
-    """Raises a ConfigError if another machine's stored recipe differs; ignores a damaged one."""
-    other_recipe = yield from _read_recipe(name)
-    if other_recipe is None:
-        return
+    recipe: TrainingRecipe, identity: MachineId, machine: int, other: TrainingRecipe
+) -> None:
+    """Raises a ConfigError if another machine's recipe differs; ignores a damaged one."""
+    arguments = ""
     difference = ""
     with suppress(ValueError, TypeError, AttributeError):
-        difference = describe(other_recipe)
+        difference = recipe.difference(other)
+        if other.incarnation:  # An earlier release has stored no arguments.
+            arguments = in_words(recipe.program.other_arguments(other.program))
+    # Machines that the user has numbered have different commands, which may hold those numbers.
+    if arguments and not identity.is_numbered:
+        difference = f"{arguments}; {difference}" if difference else arguments
     if difference:
         raise ConfigError(
             f"this machine is refused, since it differs from machine {machine}: {difference}. "
-            f"{recipe.advice(other_recipe, difference)}"
+            f"{recipe.advice(other, difference)}"
         )
+    if arguments:
+        warn_once("machines-differ", f"the arguments differ from machine {machine}'s: {arguments}")
+    for own in recipe.first_results[:1]:
+        reasons = [own.why_incomparable(result) for result in other.first_results]
+        if reasons and all(reasons):
+            LOG.info(
+                "this machine has the same files and arguments as machine %d, but cannot compare "
+                "its loss, since %s", machine, reasons[-1],
+            )  # fmt: skip

@@ -12,6 +12,8 @@ from threading import current_thread, get_ident, main_thread
 from types import FrameType
 from typing import Any
 
+from thinwire.base.ending import has_failed
+from thinwire.base.log import LOG
 from thinwire.base.platforms import STOP_SIGNALS
 from thinwire.coordination.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.coordination.machine.polled import PolledChannel
@@ -25,6 +27,7 @@ from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.losses import LossSum
 from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
+from thinwire.sync.common.catch_up import CatchUpWatch
 
 STOP_TIMEOUT = 120.0
 """A script that still takes steps this many seconds after a stop signal does not intend to stop."""
@@ -33,6 +36,12 @@ MAX_STEPS_AFTER_NOTICE = 3
 HANDLER_INTERVAL = 0.02
 FIRST_STEPS = 16
 """After this many steps, new signal handlers are detected only every `HANDLER_INTERVAL` seconds."""
+ENDS_BEHIND = (
+    "the script has ended before it reached the run's step, so it has trained nothing. It may have "
+    "stopped early on scores from steps that it only passed through, or have resumed without its "
+    "optimizer's state. Let it resume from a recent checkpoint with that state, or start a new run "
+    "with --fresh"
+)
 
 
 class Reporter:
@@ -42,9 +51,14 @@ class Reporter:
         channel: the channel to this machine's launcher.
         data: the loaders and plans of this process.
         counts: the sample counts of all machines.
+
+    Attributes:
+        catch_up: holds back the script's output while it passes through the run's steps.
     """
 
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
+        self.catch_up = CatchUpWatch(channel, lambda: data.is_nested)
+        self._data = data
         self._counts = counts
         self._channel = channel
         self.tracker = RoundStatusTracker(channel)
@@ -136,6 +150,35 @@ class Reporter:
         self._forget_signals(now)
         self.tracker.step_ends()
 
+    def follow_catch_up(self, was_passed: bool, is_behind: bool) -> None:
+        """Runs after each step that has not trained, and after the next one that has.
+
+        Args:
+            was_passed: whether the script has only passed through the step.
+            is_behind: whether the weights still belong to a later step.
+        """
+        step = self._status.step
+        if was_passed:
+            self.catch_up.step_is_passed(max(1, step))
+        if not is_behind:
+            self.catch_up.end(step - (not was_passed), logs=self.tracker.reports)
+        elif not self._data.has_trainer:  # A trainer skips the steps, and their checkpoints.
+            self.catch_up.hold_output(logs=self.tracker.reports)
+
+    def script_ends(self, is_behind: bool) -> None:
+        """Records the script's end, which is a failure if it has not reached the run's step."""
+        is_behind |= self.catch_up.holds_output
+        step = self._status.step
+        self.catch_up.end(step + self._status.behind * (not is_behind), self.tracker.reports)
+        if not self.tracker.reports or has_failed() or self._channel.was_signalled():
+            return
+        if is_behind:
+            LOG.error(ENDS_BEHIND)
+            self._channel.mark(f"error.{os.getpid()}", ENDS_BEHIND.partition(". ")[0])
+        else:
+            # The command's next process then starts a new training.
+            self._channel.mark(TRAINED, str(own_training()._replace(steps=step)))
+
     def _count(self, optimizer: int, steps: int) -> None:
         self._steps[optimizer] = steps
         self._status.step = self._earlier_steps + max(self._steps.values())
@@ -145,11 +188,6 @@ class Reporter:
         self._earlier_steps = self._status.step
         self._steps = {}
         self._total_estimator.forget()
-
-    def script_has_finished(self) -> None:
-        """Makes the command's next process start a new training, unless a signal ended this one."""
-        if self.tracker.reports and not self._channel.was_signalled():
-            self._channel.mark(TRAINED, str(own_training()._replace(steps=self._status.step)))
 
     # Signals.
 

@@ -98,6 +98,8 @@ class BatchCutter:
         return select, positions
 
     def _stays_whole(self, plan: Plan) -> bool:
+        if self._splitter.is_in_whole_first_step:
+            return True
         whole_steps = self._splitter.whole_steps
         if whole_steps.has_ended:
             return False

@@ -128,6 +128,7 @@ class LossDivisors:
         self._numbers: dict[tuple[int, str, int], _History] = {}
         self._is_mean: dict[tuple[int, str], bool] = {}
         self._has_one_divisor: bool | None = None
+        self._has_mask = False
         self._passes = 0
         self._term_counts: set[int] = set()
         self._first_divisors: list[float] = []
@@ -155,7 +156,9 @@ class LossDivisors:
         divisors, scales = self._read_all(terms, samples, whole)
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
-            self._check([float(divisor) for divisor in divisors], samples, is_first)
+            counts_of_terms = [float(divisor) for divisor in divisors]
+            self._has_mask |= any(count != 1 and count % samples for count in counts_of_terms)
+            self._check(counts_of_terms, samples, is_first)
             self._check_shapes([shape_before_mask(term) for term in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
@@ -172,7 +175,7 @@ class LossDivisors:
         if is_first and not has_term_per_sample(len(terms), samples):
             self._term_counts.add(len(graph.terms))
         has_optional_term = len(self._term_counts) > 1 or self.shares.has_other_terms
-        has_scaled_term = len(graph.terms) > 1 and set(scales) != {1}
+        has_scaled_term = len(graph.terms) > 1 and (self._has_mask or set(scales) != {1})
         if self._other_parts.group and (has_optional_term or has_scaled_term):
             watch_sums()
         nodes = [term.node for term in terms]

@@ -100,14 +100,9 @@ class _Watched:
 
 
 class FigureWatch:
-    """Watches the script's own loop for metrics of partial batches, and warns at most once.
-
-    Attributes:
-        has_read_loss: whether the loop has read the value of a scalar that has an autograd graph.
-    """
+    """Watches the script's own loop for metrics of partial batches, and warns at most once."""
 
     def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
-        self.has_read_loss = False
         self._activity = activity
         self._other_parts = other_parts
         self._watched: list[_Watched] = []
@@ -222,7 +217,6 @@ class FigureWatch:
         if scalar.dim():
             self._has_detached |= name == "detach" and len(scalar) in self._lengths
             return False
-        self.has_read_loss |= name in READS and scalar.requires_grad
         if self._has_had_pass and name in READS and scalar.grad_fn is not None:
             return _is_further_sum(scalar)
         if name == "detach":

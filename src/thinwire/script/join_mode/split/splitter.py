@@ -95,6 +95,8 @@ class StepSplitter:
         is_elastic: whether the run is elastic, and so cannot fall back to sharding its data.
 
     Attributes:
+        begins_whole: whether every machine computes its whole first step. The machines can then
+            compare its result, and no part counts before the script's gradients were examined.
         plain_steps: the number of steps that the current training took before it had rounds.
         whole_steps: decides which batches are left uncut, so that a whole step can be timed.
         trainer: the loop of the trainer that has declared the training loader.
@@ -131,6 +133,7 @@ class StepSplitter:
         self.step_sampler = step_sampler
         self.machines = machines
         self._is_elastic = is_elastic
+        self.begins_whole = is_elastic
         self.plain_steps = 0
         self.whole_steps = WholeSteps()
         self._activity = activity
@@ -349,9 +352,7 @@ class StepSplitter:
             warn_once("inexact-split", OTHER_TERMS)
 
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        # Machines that start together cut their first step, but form a group only in its exchange.
-        will_meet = self.fall_back is not None and local_ranks() == 1
-        if self.other_parts.group or will_meet:
+        if self.other_parts.group:
             self.losses.add(loss, graph, weighing)
 
     def _share_losses(self) -> None:
@@ -417,11 +418,6 @@ class StepSplitter:
         fractions, *columns = zip(*rows, strict=True)
         return {n: weighted_mean(col, fractions) for n, col in zip(names, columns, strict=True)}
 
-    @property
-    def has_read_loss(self) -> bool:
-        """Whether the script's own loop has read a loss of one of its first parts."""
-        return self._figures.has_read_loss
-
     def watch_counts(self, batch: Any, samples: int) -> None:
         """Passes a part to the checks for partial counts and metrics, before the script gets it."""
         if self._counts.is_over and self._figures.is_over:
@@ -432,6 +428,11 @@ class StepSplitter:
             self._figures.part_begins(batch, samples)
 
     # Parts.
+
+    @property
+    def is_in_whole_first_step(self) -> bool:
+        """Whether this process has yet to take its first step, and computes all of that step."""
+        return self.begins_whole and not self._activity.counts.steps
 
     @property
     def is_idle(self) -> bool:
@@ -447,8 +448,8 @@ class StepSplitter:
             self.batch_ends()
         self._open_place = part.place
         self.parts.append(part)
-        if self.fall_back is None and not self.other_parts.group:
-            self.losses.clear()  # The first step may have had no exchange.
+        if not self.other_parts.group:
+            self.losses.clear()  # The last step may have had no exchange.
         self.on_part()
         self._reads.part_begins()
         self.count += 1

@@ -24,7 +24,7 @@ from thinwire.coordination.state.phases import Phase, announce_phase
 from thinwire.coordination.store.calls import Offline, unless_stopped
 from thinwire.errors import ConfigError
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
@@ -42,7 +42,6 @@ from thinwire.script.join_mode.optimizers.state import (
     RUN,
     SPEED,
     StateInStore,
-    training_in,
 )
 from thinwire.script.join_mode.process.machine import (
     own_ranks,
@@ -104,9 +103,8 @@ class LocalStepping(Stepping):
         self._has_logged_local = False
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
-        if self._optimizer_registry.arrive(optimizer, number) or isinstance(
-            optimizer, BackwardSteps
-        ):
+        has_others = self._optimizer_registry.arrive(optimizer, number, models)
+        if has_others or isinstance(optimizer, BackwardSteps):
             self._attach_newest(optimizer, number, models)
         else:
             self._activity.models.update(map(unwrapped_module, models))
@@ -320,6 +318,9 @@ class LocalStepping(Stepping):
             self._reporter.stepped(
                 keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
             )
+            if keeper.passes_step or self._reporter.catch_up.first_step:
+                is_behind = keeper.passes_step and keeper.steps_behind > 0
+                self._reporter.follow_catch_up(keeper.passes_step, is_behind)
 
     def _scored(self) -> None:
         self._train_mode.start()

@@ -10,25 +10,31 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.base.private_apis.torch import untransformed
 from thinwire.coordination.state.phases import has_rounds
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry, param_indices
-from thinwire.script.join_mode.optimizers.state import (
-    training_in,
-)
 from thinwire.script.join_mode.process.fallback import confirm_split
 from thinwire.script.join_mode.process.machine import (
     own_ranks,
 )
+from thinwire.script.join_mode.process.optimizer_starts import read_starts
 from thinwire.script.join_mode.process.store import (
     of_first_rank,
     training_driver,
 )
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
-from thinwire.script.join_mode.synchronous.gradients import GradientMarks
+from thinwire.script.join_mode.synchronous.additivity import (
+    BYPASSES_LIBRARY,
+    NO_LOSS,
+    FirstStep,
+    GradResults,
+    has_gradient,
+)
+from thinwire.script.join_mode.synchronous.interrupt import InterruptHandler
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.join_mode.synchronous.support import (
@@ -41,7 +47,8 @@ from thinwire.script.join_mode.synchronous.support import (
 from thinwire.sync.common.memory import compile_kernels
 from thinwire.sync.membership.candidate import HAS_ROUNDS
 from thinwire.sync.membership.meeting import read_why_local
-from thinwire.sync.state.states import stored_states
+from thinwire.sync.reducer.checksums import is_dense
+from thinwire.sync.state.states import Steps, read_steps, steps_in, stored_states
 from thinwire.trainers.follow import Skipper
 from thinwire.trainers.hooked import innermost
 
@@ -52,9 +59,13 @@ class SynchronousStepping(Stepping):
     Args:
         optimizer_registry: the optimizers of this process.
         local: the fallback, which is told why an optimizer cannot take synchronous steps.
+
+    Attributes:
+        grad_results: the results of the script's calls of `torch.autograd.grad`.
     """
 
     def __init__(self, optimizer_registry: OptimizerRegistry, local: LocalStepping) -> None:
+        self.grad_results = GradResults()
         self._optimizer_registry = optimizer_registry
         self._data = optimizer_registry.data
         self._follower = optimizer_registry.follower
@@ -65,8 +76,7 @@ class SynchronousStepping(Stepping):
         self._session: SyncSession | None = None
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
-        # The norms of each new optimizer's gradients after the last backward pass.
-        self._marks: WeakKeyDictionary[Optimizer, GradientMarks] = WeakKeyDictionary()
+        self._first_steps: WeakKeyDictionary[Optimizer, FirstStep] = WeakKeyDictionary()
         # The count of backward passes after which all optimizers last had their mean gradient.
         self._averaged_at = -1
         self._unscaled: WeakSet[Optimizer] = WeakSet()
@@ -87,7 +97,7 @@ class SynchronousStepping(Stepping):
         if not data.splits_steps:
             refuse_if_asked("its steps are not split")
             return False
-        reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
+        reason = why_unsupported(optimizer, self._optimizer_registry.reporter is not None)
         if reason:
             self._local.explain(reason)
             return False
@@ -106,13 +116,22 @@ class SynchronousStepping(Stepping):
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
             if own_ranks()[0] == 0:
                 compile_kernels(params_of(optimizer), setting("outer_on"))
-            self._optimizer_registry.arrive(optimizer, number, is_synchronous=True)
+            # This must precede `arrive`, in which the reporter wraps the script's signal handlers.
+            interrupts = InterruptHandler(has_ranks=own_ranks()[1] > 1)
+            self._optimizer_registry.arrive(optimizer, number, models, is_synchronous=True)
             assert self._optimizer_registry.reporter is not None
             channel = launcher_channel()
             assert channel is not None
             tracker = self._optimizer_registry.reporter.tracker
-            session = self._session = SyncSession(data, channel, tracker, optimizer, reason)
-            session.replica.scaler = self._current_scaler
+            session = SyncSession(data, channel, tracker, optimizer, interrupts, reason)
+            self._session = session
+            session.replica.scaler = self.scaler
+            if number:
+                steps_before = of_first_rank(partial(_steps_before, number), *own_ranks())
+                session.replica.skipped_optimizers = dict(steps_in(steps_before))
+            self._optimizer_registry.synchronous_steps = lambda: session.replica.steps
+        else:
+            self._optimizer_registry.note_start(optimizer, number)
         passes = self._optimizer_registry.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
         trained = param_indices(training_in(optimizer), params_of(optimizer))
@@ -120,12 +139,28 @@ class SynchronousStepping(Stepping):
             optimizer, number, trained, SynchronousSteps, is_alone=False
         )
         self._follower.synchronize(optimizer, steps)
-        marks = self._marks.pop(optimizer, None)
-        steps.synchronize(optimizer, session, models, passes, marks, optimizer in self._unscaled)
+        first_step = self._first_steps.pop(optimizer, FirstStep())
+        session.stop_splitting(self._why_not_additive(optimizer, first_step, passes))
+        is_unscaled = optimizer in self._unscaled
+        steps.synchronize(
+            optimizer, session, models, passes, first_step.marks, self.grad_results, is_unscaled
+        )
         if session.why_local and not steps.steps_behind:
             del self._steps[optimizer]
             self._local.take_over(steps, optimizer, models)
         return True
+
+    def _why_not_additive(self, optimizer: Optimizer, first_step: FirstStep, passes: int) -> str:
+        """Returns why an optimizer's first step shows that parts would not add up; or "".
+
+        `passes` is the count of backward passes at the optimizer's creation.
+        """
+        if passes == self._follower.passes and has_gradient(optimizer):
+            return NO_LOSS
+        if first_step.has_unweighted_pass and self._data.step_sampler.cut.unit == "micro-batch":
+            return BYPASSES_LIBRARY
+        reason = first_step.why_not_additive(optimizer)
+        return reason or self.grad_results.why_not_additive(params_of(optimizer))
 
     def _time_whole_steps(self, optimizer: Optimizer) -> None:
         splitter = self._data.splitter
@@ -175,18 +210,39 @@ class SynchronousStepping(Stepping):
         )
         is_only_one = all(params.isdisjoint(map(id, params_of(o))) for o in other_optimizers)
         is_new = optimizer not in self._follower.plain and not self._follower.rounds
-        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
+        is_plain = not (why_command_is_local() or why_unsupported(optimizer, True))
         return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
 
-    def _current_scaler(self) -> Any:
+    def scaler(self) -> Any:
+        """Returns the script's `GradScaler`; None if it has not scaled a loss."""
         return self._scaler()
 
     def scaler_scales(self, scaler: Any) -> None:
         self._scaler = ref(scaler)
 
+    def has_weights_in(self, tensors: Sequence[Tensor]) -> bool:
+        """Returns whether any of these tensors is a weight whose gradients may be averaged."""
+        if not (self._data.splits_steps and self._has_listener) or self._follower.rounds:
+            return False
+        optimizers = [*self._optimizer_registry.new, *self._steps]
+        addresses = {p.data_ptr() for o in optimizers for p in params_of(o) if is_dense(p)}
+        plain = filter(is_dense, map(untransformed, tensors))
+        return any(tensor.data_ptr() in addresses for tensor in plain)
+
+    def pass_begins(self) -> None:
+        """Runs before each backward pass, and before a call of `autograd.grad` that acts as one."""
+        self._unscaled.clear()
+        if not (self._data.splits_steps and self._has_listener):
+            return
+        splitter = self._data.splitter
+        for optimizer in self._optimizer_registry.new:
+            first_step = self._first_steps.setdefault(optimizer, FirstStep())
+            first_step.pass_begins(optimizer, self._data.activity.counts.fetches)
+            first_step.has_unweighted_pass = splitter.micro_batches_left is None
+
     def backward_begins(self) -> None:
-        if self._unscaled:
-            self._unscaled.clear()
+        if self._unscaled or self._optimizer_registry.new:
+            self.pass_begins()
         for steps in self._steps.values():
             steps.backward_begins()
 
@@ -194,7 +250,7 @@ class SynchronousStepping(Stepping):
         if not (self._data.splits_steps and self._has_listener):
             return
         for optimizer in self._optimizer_registry.new or ():
-            self._marks[optimizer] = GradientMarks(optimizer)
+            self._first_steps.setdefault(optimizer, FirstStep()).pass_ends(optimizer)
         are_averaged = True
         for optimizer, steps in list(self._steps.items()):
             steps.backward_ended(optimizer)
@@ -212,6 +268,16 @@ class SynchronousStepping(Stepping):
     def script_has_ended(self) -> None:
         if self._session is not None:
             self._session.script_ends()
+
+
+def _steps_before(number: int) -> Steps:
+    """Returns the step counts of the optimizers before one with which a script has resumed."""
+    drive = training_driver().drive
+    start = drive(read_starts()).get(number)
+    counts = dict(start.earlier_steps if start else {})
+    for name in drive(stored_states())[-1:]:
+        counts |= drive(read_steps(name))
+    return {earlier: steps for earlier, steps in counts.items() if earlier < number}
 
 
 def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:

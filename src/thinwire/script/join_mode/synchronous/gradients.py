@@ -34,9 +34,13 @@ class PassCounter:
 
     Args:
         passes: the number of backward passes that the process has run so far.
+
+    Attributes:
+        has_exchanged: whether the current step has had an exchange.
     """
 
     def __init__(self, passes: int) -> None:
+        self.has_exchanged = False
         self._usual_count = 0
         self._latest = 0
         self._at_step = passes
@@ -57,6 +61,7 @@ class PassCounter:
         self._latest = count
         self._completing_indices.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
         self._at_step = self._at_exchange
+        self.has_exchanged = False
 
     def is_last(self, passes: int) -> bool:
         """Returns whether the pass that has just ended should be a step's last."""
@@ -78,6 +83,7 @@ class PassCounter:
         """Records an exchange after `passes` backward passes, `in_batch` of them for this batch."""
         self._at_exchange = passes
         self._in_batch = in_batch
+        self.has_exchanged = True
 
 
 class GradientMarks:
@@ -97,10 +103,12 @@ class GradientMarks:
         """Returns whether the script has modified the gradients since the marks were taken."""
         if not self._reads_values:
             return self._versions != _gradient_versions(optimizer)
-        pairs = zip(self._norms, _gradient_norms(optimizer) if self._norms else (), strict=False)
-        return any(
+        if not self._norms:
+            return False
+        norms = _gradient_norms(optimizer)
+        return len(norms) != len(self._norms) or any(
             before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
-            for before, now in pairs
+            for before, now in zip(self._norms, norms, strict=True)
         )
 
 

@@ -30,7 +30,7 @@ from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.torch import persistent_buffers
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.local_steps.worker.statistics import layers_of
@@ -41,7 +41,6 @@ from thinwire.script.join_mode.optimizers.learned import (
     state_of,
     write_learned,
 )
-from thinwire.script.join_mode.optimizers.state import training_in
 from thinwire.script.join_mode.synchronous.support import setting
 from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts
@@ -147,6 +146,7 @@ class ScriptReplica:
         scaler: returns the script's `GradScaler`, if it has one.
         step_costs, step_estimates: the callbacks that implement `costs` and `estimates`.
         lacking: the number of steps by which the received state lags the step to catch up to.
+        skipped_optimizers: the step counts of earlier optimizers that a resumed script has skipped.
     """
 
     def __init__(self, data: MachineData, means: Means) -> None:
@@ -158,6 +158,8 @@ class ScriptReplica:
         self.step_estimates: Callable[[], TrainingEstimates]
         self.can_skip = False
         self.lacking = 0
+        self.skipped_optimizers: dict[int, int] = {}
+        self._is_catching_up = False
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._targets: Steps = {}
         # The received state. It is restored after each run of idle steps, until a step trains.
@@ -195,7 +197,8 @@ class ScriptReplica:
 
     @property
     def steps(self) -> Steps:
-        return {number: trained.steps() for number, trained in self.trained.items()}
+        steps = {number: trained.steps() for number, trained in self.trained.items()}
+        return self.skipped_optimizers | steps
 
     @property
     def position(self) -> int:
@@ -295,6 +298,9 @@ class ScriptReplica:
     def catch_up(self, catch_up: CatchUp) -> None:
         """Loads a state's weights at once, since the script may evaluate or save while behind."""
         self._targets = catch_up.steps
+        self._is_catching_up = True
+        first = min(self.trained)
+        self.skipped_optimizers |= {n: steps for n, steps in catch_up.steps.items() if n < first}
         if catch_up.state is not None:
             self._state = catch_up.state
             if (scaler := self.scaler()) is not None:
@@ -316,6 +322,19 @@ class ScriptReplica:
         if trained.number not in self._targets:
             return 0
         return max(0, self._targets[trained.number] - trained.steps())
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the script has been given a state, and the weights are not those of its step."""
+        if not self._is_catching_up:
+            return False
+        steps = self.steps
+        return self.lacking > 0 or any(steps.get(n, 0) < end for n, end in self._targets.items())
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the script has taken a step of its own since it was last given a state."""
+        return not self._is_catching_up
 
     def is_before_later_steps(self, trained: Trained) -> bool:
         """Returns whether the script has caught up with one optimizer, but not with a later one."""
@@ -365,6 +384,7 @@ class ScriptReplica:
     def training_continues(self) -> None:
         """Frees the received state, once the script trains again."""
         self.lacking = 0
+        self._is_catching_up = False
         self._state = None
 
     @torch.no_grad()

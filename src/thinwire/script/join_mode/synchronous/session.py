@@ -29,7 +29,7 @@ from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
-from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.channel import HALTED, Channel
 from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.plan import Plan, plans_in, stored_plans
 from thinwire.coordination.plans.ratio import Workload
@@ -37,16 +37,16 @@ from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.coordination.state.phases import Phase
 from thinwire.coordination.store.driver import followed_steps
+from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.local_steps.runtime.pacer import round_seconds
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.ending import all_agree
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.optimizers.counted_steps import TRAINED_INTERVAL
 from thinwire.script.join_mode.optimizers.ddp import store_key
 from thinwire.script.join_mode.optimizers.learned import set_rates
 from thinwire.script.join_mode.optimizers.plain_steps import RANKS_TIMEOUT
-from thinwire.script.join_mode.optimizers.state import training_in
 from thinwire.script.join_mode.process.broadcast import broadcast_tensors, broadcast_value
 from thinwire.script.join_mode.process.machine import bytes_on_link, own_identity, own_ranks
 from thinwire.script.join_mode.process.store import (
@@ -59,6 +59,7 @@ from thinwire.script.join_mode.split.part import StepPart, weight_in_mean
 from thinwire.script.join_mode.synchronous.drops import BatchDrops, check_same_batch
 from thinwire.script.join_mode.synchronous.evaluation import SharedEvaluation
 from thinwire.script.join_mode.synchronous.gradients import GradientMarks
+from thinwire.script.join_mode.synchronous.interrupt import InterruptHandler
 from thinwire.script.join_mode.synchronous.replica import ScriptReplica, Trained
 from thinwire.script.join_mode.synchronous.saves import SaveRepairs
 from thinwire.script.join_mode.synchronous.support import (
@@ -97,19 +98,21 @@ The limit is `MAX_WHOLE_STEPS`, or `MIN_WHOLE_STEPS` if the steps take over `MAX
 ADVICE = Advice(for_other_data=f"Copy the same data to all machines. {SEED_HINT}")
 CHANGED_BEFORE_MEAN = (
     "at step %d the script changed its gradients before they were averaged, so the change was "
-    "based only on this machine's part. This happens at a first step, and at one with fewer "
-    "backward passes than usual. To avoid it, clip with torch.nn.utils.clip_grad_norm_"
+    "based only on this machine's part. This happens at a later optimizer's first step, and at "
+    "a step with fewer backward passes than usual. To avoid it, clip with "
+    "torch.nn.utils.clip_grad_norm_"
 )
 NOT_FINITE = (
     "the training has ended with weights that are not finite, so the model is unusable. Resume "
     "from an earlier checkpoint with a lower learning rate, or with higher precision"
 )
-FIRST_LOSS = (
-    "the first step's loss covers only this machine's part; later losses cover the whole step"
-)
 LOST_STEPS = (
-    "the machines that had the run's state are gone, so this one continues from an earlier state, "
-    "which lacks %d steps"
+    "the machines that had the run's state are gone, and this script has already passed through {} "
+    "steps that its weights lack. Run the same command again, to continue from the stored state"
+)
+NO_STATE_IN_EVALUATION = (
+    "the interrupt has stored no state, since the script was evaluating and may have swapped its "
+    "weights. The same command continues from the last checkpoint or stored state"
 )
 
 
@@ -166,6 +169,7 @@ class SyncSession:
         channel: the channel to the launcher.
         tracker: keeps the status for the launcher.
         optimizer: the first optimizer that takes a step.
+        interrupts: handles the signals that would end the script.
         why_local: why the session only loads a stored state, and local steps follow; else "".
 
     Attributes:
@@ -181,8 +185,10 @@ class SyncSession:
         channel: Channel,
         tracker: StatusTracker,
         optimizer: Optimizer,
+        interrupts: InterruptHandler,
         why_local: str = "",
     ) -> None:
+        self.interrupts = interrupts
         self._placement = MeanPlacement(
             setting("outer_on"), lambda number: self.replica.trained[number].models
         )
@@ -227,6 +233,7 @@ class SyncSession:
         self._stored_at = -1
         self._has_warned_of_change = False
         self._stepper = self._new_stepper(optimizer) if self._rank == 0 else None
+        interrupts.store_state = self.store_at_interrupt
 
     def _new_stepper(self, optimizer: Optimizer) -> Stepper:
         """Creates this machine's `Stepper` from the options of `thinwire run`.
@@ -309,7 +316,8 @@ class SyncSession:
         catch_ups: list[CatchUp] = []
 
         def meet(stepper: Stepper) -> Any:
-            stepper.manager.member.can_share = not self._data.step_sampler.cut.reason
+            member = stepper.manager.member
+            member.why_alone = member.why_alone or self._data.step_sampler.cut.reason
             catch_up = stepper.meet()
             if catch_up is None:
                 return None
@@ -337,6 +345,11 @@ class SyncSession:
             self._data.splitter.whole_steps.end()
         self.replica.catch_up(CatchUp(steps_in(steps), state))
         return True
+
+    def stop_splitting(self, reason: str) -> None:
+        """Leaves all further steps to one machine, unless `reason` is empty."""
+        if self._stepper is not None:
+            self._stepper.manager.member.stop_splitting(reason)
 
     def forget_times(self) -> None:
         """Discards this machine's step times, so that they are measured again."""
@@ -457,6 +470,8 @@ class SyncSession:
         self._has_met = False
         if self.replica.steps_behind(trained):
             _clear_gradients(optimizer)
+            # The next gradient belongs to the run's weights, and after a resume it is the only one.
+            self._has_gradient = part.fraction == 1
             if stepper is not None:
                 stepper.step_is_passed()
             self._losses.clear()
@@ -497,8 +512,6 @@ class SyncSession:
         """
         if part.fraction < 1 and marks is not None and marks.have_changed(optimizer):
             self._warn_of_change(trained)
-        if part.fraction < 1 and self._size == 1 and not self.has_trained:
-            self._log_first_loss(trained)
         is_counted = self._has_gradient and not self._data.step_sampler.is_idle(part.assigning_plan)
         divisor, scale = read_together([part.weight if is_counted else 0.0, self._loss_scale()])
         step = trained.steps()
@@ -583,10 +596,10 @@ class SyncSession:
         return _StepTotal(fraction, self._weight, parts[0].plan, number, has_evaluated)
 
     def _train_alone(self, trained: Trained) -> None:
+        if self.replica.lacking and not self.why_local:
+            raise ConfigError(LOST_STEPS.format(self.replica.lacking))
         if self._stepper is not None:
             self._stepper.trains_alone()
-            if self.replica.lacking and not self.why_local:
-                log_warning("missing-checkpoint", LOST_STEPS, self.replica.lacking)
         if trained.steps() % TRAINED_INTERVAL == 0:
             self.replica.note_trained(trained)
 
@@ -595,12 +608,6 @@ class SyncSession:
         is_alone = not self.in_group or bool(self.why_local)
         if is_alone != (folder in self._tracker.status.alone):
             self._tracker.trains(folder, is_alone)
-
-    def _log_first_loss(self, trained: Trained) -> None:
-        has_read = self._data.has_trainer or self._data.splitter.has_read_loss
-        # A newcomer's first steps have not counted.
-        if has_read and trained.steps() == trained.first_step:
-            LOG.info(FIRST_LOSS)
 
     def _warn_of_change(self, trained: Trained) -> None:
         if self._rank == 0 and not self._has_warned_of_change:
@@ -700,7 +707,8 @@ class SyncSession:
         return self._data.step_sampler.take_unread(late=0, slots_per_step=1)
 
     def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
-        weights = self._means.by_number[optimizer].params
+        mean = self._means.by_number.get(optimizer)
+        weights = [] if mean is None else mean.params
         if setting("buffers") == "local":
             return weights, []
         trained = self.replica.trained[optimizer]
@@ -792,12 +800,28 @@ class SyncSession:
 
     # The end.
 
+    def store_at_interrupt(self) -> None:
+        """Stores the newest model's state if this machine has it, so that no step is lost."""
+        stepper = self._stepper
+        if stepper is None or self._channel.has(HALTED) or not self.replica.is_training:
+            return
+        has_ended = all(trained.has_ended for trained in self.replica.trained.values())
+        if has_ended or not (self.has_trained and stepper.manager.keeps_newest_model):
+            return
+        if self._data.activity.is_evaluating:
+            log_warning("partial-resume", NO_STATE_IN_EVALUATION)
+            return
+        LOG.info("storing the run's state. Press Ctrl-C again to stop without it")
+        folder = Phase(training=own_training().number).folder
+        open_disk = MachineOptions.of(command_options()).open_disk
+        stepper.manager.store_on_disk(partial(open_disk, folder))
+
     def training_ends(self) -> None:
         """Stores the trained model if this machine is the leader, and logs the run's speedup."""
         if self._stepper is None or self.why_local:
             return
         is_complete = not (has_failed() or self._channel.was_signalled())
-        is_caught_up = not any(map(self.replica.steps_behind, self.replica.trained.values()))
+        is_caught_up = not self.replica.is_behind
         if is_complete and not self.replica.is_finite():
             warn_once("non-finite", NOT_FINITE)
         elif (

@@ -17,10 +17,10 @@ from torch.optim import Optimizer
 
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.private_apis.torch import is_capturing, never_compiled
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.follower import Synchronous
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
-from thinwire.script.join_mode.optimizers.state import training_in
+from thinwire.script.join_mode.synchronous.additivity import NO_LOSS, GradResults, has_gradient
 from thinwire.script.join_mode.synchronous.gradients import GradientMarks, PassCounter
 from thinwire.script.join_mode.synchronous.replica import Trained
 from thinwire.script.join_mode.synchronous.session import SyncSession
@@ -44,6 +44,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         models: Sequence[nn.Module],
         passes: int,
         marks: GradientMarks | None,
+        grad_results: GradResults,
         is_unscaled: bool,
     ) -> None:
         """Adds the optimizer to the session, and meets the other machines.
@@ -54,11 +55,13 @@ class SynchronousSteps(CountedSteps, Synchronous):
             models: the models that the optimizer trains.
             passes: the process's count of backward passes when the optimizer was created.
             marks: the marks of the optimizer's gradients after the last backward pass.
+            grad_results: the results of the script's calls of `torch.autograd.grad`.
             is_unscaled: whether a scaler has unscaled the gradients since that pass.
         """
         self._session = session
         self._counter = PassCounter(passes)
         self._marks = marks
+        self._grad_results = grad_results
         self._saved_rates: list[tuple[dict[str, Any], Any]] = []
         self._is_idle = False
         self._during_step = ExitStack()
@@ -75,6 +78,10 @@ class SynchronousSteps(CountedSteps, Synchronous):
     @property
     def steps_behind(self) -> int:
         return self._session.replica.steps_behind(self._trained)
+
+    @property
+    def is_behind(self) -> bool:
+        return self._session.replica.is_behind
 
     @property
     def why_local(self) -> str:
@@ -135,7 +142,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if not self._session.replica.is_before_later_steps(self._trained):
             self._average(optimizer)
 
-    def _average(self, optimizer: Optimizer) -> None:
+    def _average(self, optimizer: Optimizer, has_no_pass: bool = False) -> None:
         # A scaler may have skipped the previous step, which must still be counted.
         if (
             self._begun_at is not None
@@ -144,10 +151,14 @@ class SynchronousSteps(CountedSteps, Synchronous):
         ):
             self._after_step(optimizer)
         if (
-            self._counter.has_new_passes(self._follower.passes)
+            (has_no_pass or self._counter.has_new_passes(self._follower.passes))
             and not is_capturing()
             and training_in(optimizer)
         ):
+            if self._grad_results.sums:
+                params = params_of(optimizer)
+                self._session.stop_splitting(self._grad_results.why_not_additive(params))
+                self._grad_results.forget(params)
             self._counter.exchange_begins(
                 self._follower.passes, self._data.splitter.passes_of_batch
             )
@@ -181,6 +192,9 @@ class SynchronousSteps(CountedSteps, Synchronous):
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
         self._average(optimizer)
+        if not (self._counter.has_exchanged or is_capturing()) and has_gradient(optimizer):
+            self._session.stop_splitting(NO_LOSS)
+            self._average(optimizer, has_no_pass=True)
         # The hooks of a subclass and of its base may both run.
         if not self._is_skipping and self._must_skip(optimizer):
             self._is_skipping = True
@@ -190,6 +204,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
                 if (rate := group.get("lr")) is not None:
                     self._saved_rates.append((group, rate))
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
+        self._session.interrupts.is_updating = True
 
     def _must_skip(self, optimizer: Optimizer) -> bool:
         if self._trained.is_dropped:
@@ -206,6 +221,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         if self._begun_at is None:
+            self._session.interrupts.is_updating = False
             return
         trained = self._trained
         if not trained.is_counted:
@@ -216,6 +232,10 @@ class SynchronousSteps(CountedSteps, Synchronous):
                 self._session.step_ends(trained)
         trained.is_dropped = False
         trained.is_counted = True
+        interrupts = self._session.interrupts
+        interrupts.is_updating = False
+        if interrupts.signals.is_waiting:
+            interrupts.signals.deliver()
 
     def _step_is_counted(self) -> None:
         self._during_step.close()

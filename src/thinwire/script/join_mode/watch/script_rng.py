@@ -1,6 +1,7 @@
 """Preserves the random numbers that a script would generate without thinwire.
 
     the first machine, alone    the RNG state is never switched
+    a first step, if it splits  the same holds on all machines, so that they can compare its result
     steps with other machines   each machine uses its own state, as in generators.py
     between those steps         the script's state continues, for each RNG that the steps do not use
 
@@ -37,7 +38,7 @@ class ScriptRNG:
 
     Args:
         machine: this machine's index.
-        is_alone: returns whether this is the run's first and only machine.
+        keeps_state: returns whether training must use the script's own state.
         splits_steps: returns whether all machines read the same batches.
         agree: fetches the run's RNG states from the store, or stores this machine's if it is first.
 
@@ -48,13 +49,13 @@ class ScriptRNG:
     def __init__(
         self,
         machine: int,
-        is_alone: Callable[[], bool],
+        keeps_state: Callable[[], bool],
         splits_steps: Callable[[], bool],
         agree: Agree,
     ) -> None:
         self.is_per_machine = False
         self._switcher = RNGSwitcher(machine)
-        self._is_alone = is_alone
+        self._keeps_state = keeps_state
         self._splits_steps = splits_steps
         self._agree = agree
         # While the per-machine states are active: the script's saved states, and the initial values
@@ -66,14 +67,14 @@ class ScriptRNG:
         """Returns whether `to_per_machine` would change nothing."""
         if self._switcher.is_per_machine:
             return self.is_per_machine and self._switcher.is_current()
-        return self.is_per_machine and self._is_alone()
+        return self.is_per_machine and self._keeps_state()
 
     def to_per_machine(self) -> None:
-        """Activates the per-machine RNG state, unless this machine is alone."""
+        """Activates the per-machine RNG state, unless the script's own must stay."""
         self.is_per_machine = True
         if self._switcher.is_per_machine:
             self._switcher.to_per_machine()
-        elif not self._is_alone():
+        elif not self._keeps_state():
             self._script_states = host_states()
             self._switcher.to_per_machine()
             self._initial_states = host_states()

@@ -269,7 +269,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
     phase = Phase(world.optimizer_registry.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
     world.local.explain("DeepSpeed reduces and clips the gradients itself")
-    world.optimizer_registry.arrive(optimizer, phase.optimizer)
+    world.optimizer_registry.arrive(optimizer, phase.optimizer, [])
     rounds = world.local.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)
 

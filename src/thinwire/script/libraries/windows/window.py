@@ -53,7 +53,9 @@ class Window:
         self._passes = 0
         self.is_padded = False
         select, self._plan = data.step_sampler.assign(cut, Slot(0, step))
-        indices = set(select(len(batches)))
+        is_whole = data.splitter.is_in_whole_first_step
+        indices = set(range(len(batches)) if is_whole else select(len(batches)))
+        self._is_copy = is_whole and data.machine != min(self._plan.active_machines)
         self.local_batches = [batch for n, batch in enumerate(batches) if n in indices]
         self.other_batches = [batch for n, batch in enumerate(batches) if n not in indices]
         self.scale = len(batches) / len(self.local_batches)
@@ -88,7 +90,7 @@ class Window:
         """
         data = self._data
         samples = sum(samples_in(batch, role.batch_size) for batch in self.local_batches)
-        data.samples_trained += samples * local_ranks()
+        data.samples_trained += 0 if self._is_copy else samples * local_ranks()
         weight = len(self.local_batches) if tokens is None else tokens
         latest = data.last_passes[role]() if role in data.last_passes else None
         position = () if latest is None else latest.place

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from threading import current_thread, main_thread
 from types import FrameType
@@ -51,11 +51,11 @@ class Interrupts:
         self._received_at = -math.inf
         self._while_waiting = ExitStack()
 
-    def install(self) -> None:
+    def install(self, numbers: Sequence[int] = SIGNALS) -> None:
         """Takes over the signals, also from a handler that the script has set since."""
         if current_thread() is not main_thread():
             return
-        for number in SIGNALS:
+        for number in numbers:
             handler = signal.getsignal(number)
             if handler not in (self._receive, signal.SIG_IGN, None):
                 self._handlers[number] = signal.signal(number, self._receive)

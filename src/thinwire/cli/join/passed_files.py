@@ -1,0 +1,44 @@
+"""Removes the files that a script has created while it only passed through the run's steps.
+
+The script lists them in the channel; see sync/common/catch_up.py. They stay until the command has
+ended, since the script may still rename, load or remove them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from thinwire.base.log import LOG
+from thinwire.base.text import one_line
+from thinwire.cli.old_runs import shortest
+from thinwire.coordination.machine.channel import PASSED
+from thinwire.coordination.machine.inputs import stamp_of
+
+MAX_NAMED = 3
+
+
+def remove_passed_files(channel_folder: Path) -> None:
+    """Removes each listed file that the script has not written again, and each emptied folder."""
+    stamps: dict[str, str | None] = {}
+    for listing in channel_folder.glob(f"{PASSED}.*"):
+        with suppress(OSError, ValueError):
+            stamps |= json.loads(listing.read_bytes())
+    removed: list[str] = []
+    for path in sorted(stamps, reverse=True):  # A folder comes after its files.
+        with suppress(OSError):
+            if os.path.isdir(path) and not os.path.islink(path):
+                os.rmdir(path)
+            # A script that was killed while it was behind has listed no stamps.
+            elif stamps[path] in (None, stamp_of(path)):
+                os.remove(path)
+                removed.insert(0, one_line(shortest(Path(path))))
+    if removed:
+        rest = len(removed) - MAX_NAMED
+        LOG.info(
+            "removed %s%s, which the script wrote while it only passed through those steps. The "
+            "machines that trained them have the true files",
+            ", ".join(removed[:MAX_NAMED]), f" and {rest} more" * (rest > 0),
+        )  # fmt: skip

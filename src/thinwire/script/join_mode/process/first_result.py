@@ -1,0 +1,155 @@
+"""The result of a process's first step, by which two machines compare their behavior.
+
+Every machine computes that step whole, with the script's own random numbers. If the weights, the
+batch and those numbers were equal, the results must be about equal, too. An untrained model has
+nearly the same loss for any input, so the direction of the gradient is compared as well.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.base.private_apis.torch import dtype_of_output, is_capturing
+from thinwire.local_steps.worker.held import training_in
+from thinwire.script.join_mode.split.graph import Output, outputs_before
+from thinwire.script.join_mode.watch.generators import HOST_RNGS
+from thinwire.sync.reducer.checksums import is_dense
+from thinwire.sync.state.drift import sample_of
+
+LOSS_TOLERANCE = 0.05
+"""Half precision may change a loss by this fraction of its value, or of 1 if it is smaller."""
+WEIGHT_TOLERANCE = 0.01
+"""Weights count as equal if they differ by this fraction, which covers a cast to bfloat16."""
+SMALLEST_WEIGHT = 1e-6
+COMPARED_MATRICES = 4
+MIN_COSINE = 0.8
+"""One of the last `COMPARED_MATRICES` gradients must have this cosine with the other machine's.
+
+Earlier layers are left out, since a deep network amplifies the rounding errors in them.
+"""
+
+
+class FirstLoss(NamedTuple):
+    """The loss of the first backward pass, and the dtypes at the end of its graph."""
+
+    value: float = math.nan
+    dtypes: str = ""
+
+    @staticmethod
+    def of(losses: Any, scaler: Any) -> FirstLoss:
+        """Reads the first argument of a backward pass. `scaler` is a `GradScaler`, or None."""
+        loss = losses[0] if isinstance(losses, list | tuple) and len(losses) == 1 else losses
+        is_scalar = isinstance(loss, Tensor) and is_dense(loss) and loss.numel() == 1
+        if not is_scalar or loss.grad_fn is None or loss.is_complex() or is_capturing():
+            return FirstLoss()
+        outputs = outputs_before([Output(loss.grad_fn)], lambda _: True)
+        dtypes = {str(dtype_of_output(*output)) for output in outputs}
+        scale = 1.0 if scaler is None else scaler.get_scale()
+        return FirstLoss(float(loss.data) / scale, " ".join(sorted(dtypes)))
+
+
+class FirstResult(NamedTuple):
+    """What went into a first step, and what came out.
+
+    Args:
+        step: the optimizer's step count before that step.
+        seed: the seed of torch's generator.
+        weights, frozen: samples of the trained and of the other parameters.
+        batch: a digest of the batch; 0 if the step was split, or the batch could not be read.
+        random_numbers: a checksum of the generators' states after the step's backward passes.
+        loss: the loss of the first backward pass.
+        gradients: a sample of the gradient of each of the last trained matrices.
+    """
+
+    step: int
+    seed: int
+    weights: Sequence[float]
+    frozen: Sequence[float]
+    batch: int
+    random_numbers: int
+    loss: float
+    gradients: Sequence[Sequence[float]]
+
+    @staticmethod
+    def of(
+        optimizer: Optimizer, models: Sequence[nn.Module], step: int, batch: int, loss: FirstLoss
+    ) -> FirstResult:
+        """Returns the result of the step for which an optimizer has its gradients."""
+        trained = training_in(optimizer)
+        trained_ids = set(map(id, trained))
+        frozen = [p for model in models for p in model.parameters() if id(p) not in trained_ids]
+        matrices = [p.grad for p in trained if p.grad is not None and p.dim() > 1]
+        return FirstResult(
+            step=step,
+            seed=torch.initial_seed(),
+            weights=rounded_sample(trained),
+            frozen=rounded_sample(frozen),
+            batch=batch,
+            random_numbers=_checksum_of_generators(trained[:1], loss.dtypes),
+            loss=loss.value,
+            gradients=[rounded_sample([grad]) for grad in matrices[-COMPARED_MATRICES:]],
+        )
+
+    def why_incomparable(self, other: FirstResult) -> str:
+        """Returns why another machine's first step need not have the same result; or ""."""
+        if self.step != other.step:
+            return "they have begun at different steps"
+        if not (are_equal(self.weights, other.weights) and self.weights):
+            return "they have begun with different weights"
+        if not are_equal(self.frozen, other.frozen):
+            return "they have different frozen weights"
+        if not self.batch or self.batch != other.batch:
+            return "their first batches are not bit-identical"
+        if self.random_numbers != other.random_numbers:
+            return "their devices or their seeds give different random numbers"
+        return ""
+
+    def difference(self, other: FirstResult) -> str:
+        """Describes how a comparable result differs from this one; "" if they are about equal."""
+        cause = "with the same weights, batch and random numbers"
+        if abs(self.loss - other.loss) > LOSS_TOLERANCE * max(1, abs(self.loss), abs(other.loss)):
+            return f"{cause}, the loss is {self.loss:.4g} here, and {other.loss:.4g} there"
+        cosines = map(_cosine, self.gradients, other.gradients)
+        cosine = max(filter(math.isfinite, cosines), default=1.0)
+        if cosine < MIN_COSINE:
+            return f"{cause}, the gradients point in different directions (cosine {cosine:.2f})"
+        return ""
+
+
+def rounded_sample(tensors: Sequence[Tensor]) -> list[float]:
+    """Returns some elements of the tensors, with few digits."""
+    return [float(f"{value:.4g}") for value in sample_of(tensors)]
+
+
+def are_equal(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Returns whether two samples of weights differ by no more than their precision."""
+    return len(first) == len(second) and all(
+        math.isclose(a, b, rel_tol=WEIGHT_TOLERANCE, abs_tol=SMALLEST_WEIGHT)
+        for a, b in zip(first, second, strict=True)
+    )
+
+
+def _cosine(first: Sequence[float], second: Sequence[float]) -> float:
+    """Returns NaN if a sample is zero, as after an overflow, or for LoRA's first factor."""
+    norms = math.hypot(*first) * math.hypot(*second)
+    product = sum(a * b for a, b in zip(first, second, strict=False))
+    return product / norms if norms and len(first) == len(second) else math.nan
+
+
+def _checksum_of_generators(weights: Sequence[Tensor], dtypes: str) -> int:
+    """Returns a checksum that is equal on two machines only if they have drawn the same numbers."""
+    states: list[object] = [rng.state_bytes() for rng in HOST_RNGS]
+    for device in (weight.device for weight in weights if not weight.is_cpu):
+        if device.type != "cuda":
+            states.append((device.type, torch.__version__, dtypes))
+        elif offset := torch.cuda.default_generators[device.index].get_offset():
+            # How a kernel maps a seed to its elements depends on all of these.
+            states.append((offset, torch.cuda.get_device_name(device), torch.__version__, dtypes))
+    return zlib.crc32(repr(states).encode())

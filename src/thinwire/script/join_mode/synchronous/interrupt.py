@@ -1,0 +1,46 @@
+"""Stores the run's state when Ctrl-C or SIGTERM is about to end a script with synchronous steps.
+
+A script that handles a signal itself is left alone: it saves a checkpoint, or keeps training.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+
+from thinwire.sync.common.interrupts import Interrupts
+
+
+class InterruptHandler:
+    """Takes over the signals that have Python's default handlers.
+
+    Args:
+        has_ranks: whether the machine has several ranks. torchrun sends them SIGTERM if one has
+            failed, and a rank that is blocked in a collective could not run a handler.
+
+    Attributes:
+        store_state: called before the signal takes its usual effect.
+        is_updating: whether an optimizer is changing its weights. A signal then waits.
+        signals: holds such a signal, which the caller must deliver after the optimizer's step.
+    """
+
+    def __init__(self, has_ranks: bool) -> None:
+        self.store_state: Callable[[], None] = lambda: None
+        self.is_updating = False
+        self.signals = Interrupts(lambda: self.is_updating, self._signal_arrives)
+        numbers = []
+        if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
+            numbers.append(signal.SIGINT)
+        if not has_ranks and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            numbers.append(signal.SIGTERM)
+        self.signals.install(numbers)
+
+    def _signal_arrives(self, _: bool) -> None:
+        number = self.signals.number
+        try:
+            if not self.is_updating:  # Otherwise the user has pressed Ctrl-C twice.
+                self.store_state()
+        finally:
+            if number == signal.SIGTERM:
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)

@@ -1,0 +1,77 @@
+"""Follows a script through the steps that the run has taken without it, and logs which they are."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+
+from thinwire.base.log import LOG
+from thinwire.coordination.machine.channel import PASSED, Channel
+from thinwire.coordination.machine.inputs import stamp_of
+from thinwire.sync.common.held_output import PREFIX, SUFFIX, HeldOutput
+
+BEGINS = (
+    "the run is at a later step, so this script passes through the earlier ones without training. "
+    f"Meanwhile its printed lines begin with {PREFIX.strip()}, its logs go to files that end in "
+    f"{SUFFIX}, and its checkpoints are not kept"
+)
+
+
+class CatchUpWatch:
+    """Holds back a script's output while it is behind the run; see held_output.py.
+
+    Args:
+        channel: the channel to the launcher, which removes the files that were written meanwhile.
+        is_loading: see `HeldOutput`.
+
+    Attributes:
+        first_step: the first step that the script is passing through; 0 while it is not behind.
+    """
+
+    def __init__(self, channel: Channel, is_loading: Callable[[], bool] = lambda: False) -> None:
+        self.first_step = 0
+        self._channel = channel
+        self._is_loading = is_loading
+        self._output: HeldOutput | None = None
+        # The stamps of the files of earlier catch-ups, as of their end.
+        self._stamps: dict[str, str] = {}
+
+    @property
+    def holds_output(self) -> bool:
+        """Whether the script's output is being held back."""
+        return self._output is not None
+
+    def step_is_passed(self, step: int) -> None:
+        """Runs after a step that has not trained."""
+        self.first_step = self.first_step or step
+        if self._output is not None:
+            self._output.step_ends()
+
+    def hold_output(self, logs: bool = True) -> None:
+        """Holds back the script's output until `end`."""
+        if self._output is None:
+            if logs:
+                LOG.info(BEGINS)
+            self._output = HeldOutput(self._is_loading, self._report)
+
+    def end(self, last_step: int, logs: bool = True) -> None:
+        """Runs when the script has caught up, or has ended. `last_step` was the last one passed."""
+        if (output := self._output) is not None:
+            output.close()
+            self._output = None
+            # A file that the script writes again later is a true one, and has another stamp then.
+            for path in output.new_paths:
+                files = [path, *path.rglob("*")] if path.is_dir() else [path]
+                self._stamps |= {str(file): stamp_of(str(file)) for file in files}
+            self._report([])
+        if logs and 0 < self.first_step <= last_step:
+            steps = f"steps {self.first_step:,} to {last_step:,}"
+            if self.first_step == last_step:
+                steps = f"step {last_step:,}"
+            LOG.info("this machine has only passed through %s, which the run had taken", steps)
+        self.first_step = 0
+
+    def _report(self, new_paths: list[str]) -> None:
+        stamps = self._stamps | dict.fromkeys(new_paths)
+        self._channel.mark(f"{PASSED}.{os.getpid()}", json.dumps(stamps))

@@ -1,0 +1,287 @@
+"""Holds back what a script writes while it passes through steps that the run has already taken.
+
+The script then has the weights of a later step than it believes, so its checkpoints and metrics
+would be false. It must still find the files that it has written, since it may rename or load them.
+
+    a file that exists         is not overwritten, renamed or removed
+    a new file                 is written, and the launcher removes it when the command ends
+    lines for a text file      go to a second file, whose name ends in `SUFFIX`
+    printed lines              begin with `PREFIX`
+    TensorBoard, W&B, MLflow   receive nothing
+
+Only the main thread is affected, and neither hidden files nor caches are.
+"""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import io
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from threading import current_thread, main_thread
+from typing import IO, Any
+from weakref import ref
+
+import torch
+
+from thinwire.base.callers import package_of
+from thinwire.base.command import command_options
+from thinwire.base.heap import objects_of
+from thinwire.coordination.machine.inputs import is_cache
+from thinwire.trainers.patch import replaced
+
+PREFIX = "[catching up] "
+SUFFIX = ".catch-up"
+METRIC_SINKS = (
+    ("torch.utils.tensorboard.writer", "FileWriter", "add_summary"),
+    ("tensorboardX.writer", "FileWriter", "add_summary"),
+    ("wandb", "", "log"),
+    ("wandb.sdk.wandb_run", "Run", "log"),
+    ("mlflow", "", "log_metric"),
+    ("mlflow", "", "log_metrics"),
+)
+"""The module, the class if there is one, and the name of each function that records metrics."""
+OWN_WRITERS = ("thinwire", "numba", "triton", "tempfile", "importlib", "multiprocessing")
+"""The packages whose files are never a script's output."""
+Call = Callable[..., Any]
+
+
+class HeldOutput:
+    """Holds back a script's output, from its construction until `close`.
+
+    Args:
+        is_loading: returns whether a dataset is running, whose files are a cache of its samples.
+        on_new_path: called with all of `new_paths` before the script creates another one.
+
+    Attributes:
+        new_paths: the files and folders that the script has created meanwhile.
+    """
+
+    def __init__(
+        self, is_loading: Callable[[], bool], on_new_path: Callable[[list[str]], None]
+    ) -> None:
+        self._on_new_path = on_new_path
+        self.new_paths: set[Path] = set()
+        self._is_loading = is_loading
+        self._process = os.getpid()
+        self._spared: set[Path] = set()
+        # What to do at the end with each file that is still open.
+        self._open_files: list[tuple[ref[IO[Any]], Callable[[IO[Any]], None]]] = []
+        self._undo = ExitStack()
+        self._divert_open_files()
+        self._patch_files()
+        self._mark_printed_lines()
+        self._mute_metrics()
+
+    def step_ends(self) -> None:
+        """Runs after each step that the script has passed through."""
+        self._spared.clear()
+        self._open_files = [entry for entry in self._open_files if entry[0]() is not None]
+
+    def close(self) -> None:
+        """Lets the script write as usual, also through the files that it has opened meanwhile."""
+        self._undo.close()
+        for reference, release in self._open_files:
+            if (file := reference()) is not None and not file.closed:
+                file.flush()
+                release(file)
+
+    def _patch(self, owner: Any, name: str, replacement: Call) -> None:
+        original = getattr(owner, name)
+
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if not self._is_script_writing():
+                return original(*args, **kwargs)
+            return replacement(original, *args, **kwargs)
+
+        self._undo.enter_context(replaced(owner, name, patched))
+
+    def _is_script_writing(self) -> bool:
+        if os.getpid() != self._process or current_thread() is not main_thread():
+            return False
+        frame = inspect.currentframe()
+        while frame is not None and frame.f_globals is globals():
+            frame = frame.f_back
+        while frame is not None and package_of(frame) in sys.stdlib_module_names:
+            if package_of(frame) in OWN_WRITERS:
+                return False
+            frame = frame.f_back
+        return not (frame is None or package_of(frame) in OWN_WRITERS or self._is_loading())
+
+    # Whole files.
+
+    def _patch_files(self) -> None:
+        self._patch(builtins, "open", self._open)
+        self._patch(io, "open", self._open)
+        self._patch(torch, "save", partial(self._write, "f"))
+        if (safetensors := sys.modules.get("safetensors.torch")) is not None:
+            self._patch(safetensors, "serialize_file", partial(self._write, "filename"))
+        for name in ("link", "symlink"):
+            self._patch(os, name, partial(self._write, "dst"))
+        for name in ("rename", "replace"):
+            self._patch(os, name, self._rename)
+        for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
+            self._patch(owner, name, self._remove)
+        self._patch(os, "mkdir", self._make_folder)
+
+    def _is_protected(self, path: Path | None) -> bool:
+        """Returns whether a path has existed before, and so may hold a true checkpoint."""
+        return path is not None and path.exists() and not self._is_new(path)
+
+    def _is_new(self, path: Path) -> bool:
+        return not self.new_paths.isdisjoint([path, *path.parents])
+
+    def _note_if_new(self, path: Path | None) -> None:
+        if path is not None and not os.path.lexists(path):
+            self.new_paths.add(path)
+            self._on_new_path([*map(str, self.new_paths)])
+
+    def _write(self, keyword: str, write: Call, *args: Any, **kwargs: Any) -> Any:
+        """Wraps a function whose second argument, named `keyword`, is the path that it writes."""
+        path = _output_path(args[1] if len(args) > 1 else kwargs.get(keyword))
+        if self._is_protected(path):
+            return None
+        self._note_if_new(path)
+        return write(*args, **kwargs)
+
+    def _make_folder(self, make: Call, path: Any, *args: Any, **kwargs: Any) -> Any:
+        self._note_if_new(_output_path(path))
+        return make(path, *args, **kwargs)
+
+    def _rename(self, rename: Call, src: Any, dst: Any, **kwargs: Any) -> None:
+        if self._is_protected(_output_path(src)):
+            return
+        if self._is_protected(_output_path(dst)):
+            (shutil.rmtree if os.path.isdir(src) else os.remove)(src)
+            return
+        self._note_if_new(_output_path(dst))
+        rename(src, dst, **kwargs)
+
+    def _remove(self, remove: Call, path: Any, *args: Any, **kwargs: Any) -> None:
+        output = None if kwargs.get("dir_fd") is not None else _output_path(path)
+        # A loop that removes the oldest file until few are left would otherwise never end.
+        if output is not None and self._is_protected(output) and output not in self._spared:
+            self._spared.add(output)
+        else:
+            remove(path, *args, **kwargs)
+
+    # Open files.
+
+    def _open(self, open_file: Call, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        is_plain = "+" not in mode and "opener" not in kwargs
+        path = _output_path(file) if is_plain and "r" not in mode else None
+        release: Callable[[IO[Any]], None]
+        if path is None or {"a", "b"} <= {*mode}:
+            return open_file(file, mode, *args, **kwargs)
+        if "a" in mode:
+            kwargs["opener"] = lambda *_: _descriptor_of(f"{path}{SUFFIX}", "a")
+            release = partial(_switch_to, path, "a")
+        elif "w" in mode and self._is_protected(path) and path.is_file():
+            kwargs["opener"] = lambda *_: _open_temporary()
+            release = partial(_switch_to, path, "w")
+        else:
+            self._note_if_new(path)
+            release = partial(self._start_anew, path)
+        opened = open_file(file, mode, *args, **kwargs)
+        self._open_files.append((ref(opened), release))
+        return opened
+
+    def _start_anew(self, path: Path, file: IO[Any]) -> None:
+        """Empties a new log that the script keeps writing, and lets it stay."""
+        if isinstance(file, io.TextIOWrapper) and path in self.new_paths:
+            self.new_paths.remove(path)
+            with open(f"{path}{SUFFIX}", "ab") as held_lines:
+                held_lines.write(path.read_bytes())
+            file.seek(0)
+            file.truncate()
+
+    def _divert_open_files(self) -> None:
+        for file, path in _open_logs():
+            file.flush()
+            descriptor = file.fileno()
+            self._undo.callback(_restore, ref(file), os.dup(descriptor))
+            _switch_to(Path(f"{path}{SUFFIX}"), "a", file)
+
+    # Metrics.
+
+    def _mark_printed_lines(self) -> None:
+        for stream in {sys.stdout, sys.stderr}:
+            if hasattr(stream, "__dict__"):
+                self._undo.enter_context(replaced(stream, "write", _LineMarker(stream.write)))
+
+    def _mute_metrics(self) -> None:
+        for module, class_name, name in METRIC_SINKS:
+            owner = sys.modules.get(module)
+            owner = getattr(owner, class_name, None) if class_name else owner
+            if hasattr(owner, name):
+                self._patch(owner, name, lambda *_, **__: None)
+
+
+class _LineMarker:
+    """Wraps a stream's `write`, and begins each of the script's lines with `PREFIX`."""
+
+    def __init__(self, write: Callable[[str], int]) -> None:
+        self._write = write
+        self._process = os.getpid()
+        self._is_at_line_start = True
+
+    def __call__(self, text: str) -> int:
+        # A progress bar returns to the start of its line, and must keep its width.
+        is_marked = os.getpid() == self._process and not text.startswith(("thinwire: ", "\r"))
+        lines = []
+        for line in text.splitlines(keepends=True):
+            lines.append(PREFIX * (is_marked and self._is_at_line_start and line != "\n") + line)
+            self._is_at_line_start = line.endswith("\n")
+        self._write("".join(lines))
+        return len(text)
+
+
+def _output_path(file: Any) -> Path | None:
+    """Returns the absolute path of an output; None for a cache, a device or an open file."""
+    if not isinstance(file, str | os.PathLike):
+        return None
+    path = Path(os.path.abspath(os.fsdecode(file)))
+    is_special = path.exists() and not (path.is_file() or path.is_dir())
+    return None if is_special or path.is_relative_to("/dev") or is_cache(path) else path
+
+
+def _open_logs() -> Iterator[tuple[io.TextIOWrapper, Path]]:
+    """Yields the text files that the script has open for writing, each with its path."""
+    for file in objects_of(io.TextIOWrapper, None):
+        with suppress(ValueError, OSError, AttributeError):  # The file may be closed.
+            path = _output_path(file.name)
+            is_written = file.writable() and not file.readable() and file.fileno() > 2
+            if path is not None and is_written and str(path) != command_options().get("log"):
+                yield file, path
+
+
+def _descriptor_of(path: str, mode: str) -> int:
+    with io.FileIO(path, mode) as file:  # `open` is patched.
+        return os.dup(file.fileno())
+
+
+def _open_temporary() -> int:
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
+def _switch_to(path: Path, mode: str, file: IO[Any]) -> None:
+    """Makes an open file write to another path from now on."""
+    descriptor = _descriptor_of(str(path), mode)
+    os.dup2(descriptor, file.fileno(), inheritable=False)
+    os.close(descriptor)
+
+
+def _restore(reference: ref[io.TextIOWrapper], descriptor: int) -> None:
+    """Makes a file that is still open write to `descriptor` again, which is then closed."""
+    if (file := reference()) is not None and not file.closed:
+        file.flush()
+        os.dup2(descriptor, file.fileno(), inheritable=False)
+    os.close(descriptor)

@@ -1,0 +1,42 @@
+"""The result of a first step tells another training from another precision."""
+
+import pytest
+import torch
+from torch import nn
+
+from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult
+
+
+def result_of(dtype=None, prepare=lambda x: x, seed=0, scale=1.0) -> FirstResult:
+    torch.manual_seed(0)
+    layer = nn.TransformerEncoderLayer(32, 4, 64, dropout=0.0)
+    model = nn.Sequential(nn.TransformerEncoder(layer, 12, enable_nested_tensor=False))
+    model.append(nn.Linear(32, 10))
+    x = torch.randn(16, 32)
+    y = torch.randint(10, (16,))
+    torch.manual_seed(seed)
+    with torch.autocast("cpu", dtype, enabled=dtype is not None):
+        loss = scale * nn.functional.cross_entropy(model(prepare(x)), y)
+    first_loss = FirstLoss.of(loss, None)
+    loss.backward()
+    return FirstResult.of(torch.optim.SGD(model.parameters()), [model], 0, 1, first_loss)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_half_precision_is_no_difference(dtype) -> None:
+    exact = result_of()
+    rounded = result_of(dtype)
+    assert rounded != exact
+    assert (rounded.why_incomparable(exact), rounded.difference(exact)) == ("", "")
+
+
+def test_other_inputs_are_found_although_the_loss_is_about_the_same() -> None:
+    assert "different directions" in result_of(prepare=lambda x: x.flip(1)).difference(result_of())
+
+
+def test_another_loss_is_named() -> None:
+    assert "the loss is" in result_of(scale=2.0).difference(result_of())
+
+
+def test_other_random_numbers_are_no_evidence() -> None:
+    assert "different random numbers" in result_of(seed=1).why_incomparable(result_of())

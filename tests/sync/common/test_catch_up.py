@@ -1,0 +1,85 @@
+"""A script that passes through the run's steps leaves no false history."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from thinwire.cli.join.passed_files import remove_passed_files
+from thinwire.coordination.machine.channel import FolderChannel
+from thinwire.sync.common.catch_up import CatchUpWatch
+
+
+@pytest.fixture
+def watch(tmp_path, monkeypatch):
+    for name in ("script", "channel"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "script")
+    watch = CatchUpWatch(FolderChannel(tmp_path / "channel"))
+    yield watch
+    watch.end(0)
+
+
+def files_left() -> list[str]:
+    remove_passed_files(Path("../channel"))
+    return sorted(path.as_posix() for path in Path().rglob("*"))
+
+
+def test_a_true_checkpoint_stays_as_it_is(watch) -> None:
+    os.mkdir("epoch-0")
+    for name in ("best.pt", "last.pt", "old.pt", "epoch-0/model.pt"):
+        torch.save("true", name)
+    Path("score.json").write_text("true")
+    before = files_left()
+    watch.hold_output()
+    torch.save("false", "best.pt")
+    torch.save("false", "last.tmp")
+    os.replace("last.tmp", "last.pt")
+    Path("score.json").write_text("false")
+    os.remove("old.pt")
+    shutil.rmtree("epoch-0")
+    watch.end(3)
+    assert files_left() == before
+    assert {torch.load(path) for path in Path().rglob("*.pt")} == {"true"}
+    assert Path("score.json").read_text() == "true"
+
+
+def test_a_false_checkpoint_can_be_loaded_and_is_removed_unless_written_again(watch) -> None:
+    watch.hold_output()
+    os.makedirs("epoch-0/more")
+    for name in ("epoch-0/more/model.pt", "epoch-0.pt", "last.pt"):
+        torch.save("false", name)
+    watch.end(3)
+    assert torch.load("epoch-0.pt") == "false"
+    torch.save("true, and longer" * 99, "last.pt")
+    assert files_left() == ["last.pt"]
+
+
+def test_the_lines_of_logs_go_to_other_files(watch) -> None:
+    with open("open.csv", "w") as log:
+        log.write("head\n")
+        watch.hold_output()
+        for line in ("false\n", "true\n"):
+            log.write(line)
+            with open("appended.csv", "a") as other:
+                other.write(line)
+            watch.end(3)
+    assert {name: Path(name).read_text() for name in files_left()} == {
+        "appended.csv": "true\n",
+        "appended.csv.catch-up": "false\n",
+        "open.csv": "head\ntrue\n",
+        "open.csv.catch-up": "false\n",
+    }
+
+
+def test_printed_lines_are_marked_and_the_steps_are_logged(watch, capsys, caplog) -> None:
+    caplog.set_level("INFO", "thinwire")
+    watch.hold_output()
+    watch.step_is_passed(2)
+    print("loss", 1, "\nloss", 2)
+    watch.end(1200)
+    print("loss", 3)
+    assert capsys.readouterr().out == "[catching up] loss 1 \n[catching up] loss 2\nloss 3\n"
+    assert "only passed through steps 2 to 1,200" in caplog.text
