@@ -32,6 +32,7 @@ from tests.local_steps.runtime.impostor import (
     without_kernels,
 )
 from thinwire.kernels import cpu
+from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.local_steps.simulate import lockstep
 from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.mean import GradientMean
@@ -50,11 +51,11 @@ def synchronous_step(shapes: Shapes, far: bool) -> Callable[[], None]:
         p.grad = put(torch.randn(p.shape))
 
     def step() -> None:
-        for bucket in range(len(mean.buckets)):
-            own = mean.encode(bucket, BITS, 1.0)
+        bodies = [mean.encode(bucket, BITS, 1.0) for bucket in range(len(mean.buckets))]
+        mean.begin_writing((), counts=True)
+        for bucket, own in enumerate(bodies):
             other = Body.unpacked(own.on_host().packed(), mean.codecs(BITS)[bucket].blocks, BITS)
-            mean.apply(bucket, [own, other], BITS, 0.5)
-        mean.write((), 1.0)
+            mean.apply(bucket, [own, other], BITS, 1.0, MeanScaling(0.5))
 
     return step
 

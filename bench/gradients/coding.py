@@ -13,6 +13,7 @@ from itertools import product
 from statistics import median
 
 import torch
+from thinwire.sync.gradients.padded import PaddedGradients
 from torch import nn
 
 from bench import stored
@@ -20,7 +21,6 @@ from bench.gradients.gradients_page import NAME
 from tests.sync.in_memory import Exchange
 from thinwire.kernels import cpu
 from thinwire.sync.gradients.codec import BITS
-from thinwire.sync.gradients.padded import PaddedGradients
 from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS
 from thinwire.sync.reducer.mean import GradientMean
 

@@ -22,6 +22,7 @@ from bench.suite import run
 from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings import WARM_UP, batches_of
 from tests.sync.in_memory import Exchange
+from thinwire.sync.gradients.scales import needs_unbiased_scale
 from thinwire.sync.gradients.widths import WIDTHS, checked_width, width_of_step
 from thinwire.sync.reducer.frames import GradientInfo
 from thinwire.sync.reducer.mean import GradientMean
@@ -32,12 +33,18 @@ COMMAND = "python -m bench.gradients.quality"
 class Workers:
     """The reducers of all workers, for the gradients of one model."""
 
-    def __init__(self, model: nn.Module, count: int, bits: float) -> None:
+    def __init__(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, count: int, bits: float
+    ) -> None:
         self._params = trained(model)
         self._bits = bits
         self._gradients: list[list[Tensor | None]] = []
         self._steps = 0
-        self._means = [GradientMean(self._params, modules=[model]) for _ in range(count)]
+        is_unbiased = needs_unbiased_scale([optimizer])
+        self._means = [
+            GradientMean(self._params, modules=[model], is_unbiased=is_unbiased)
+            for _ in range(count)
+        ]
         for mean in self._means:
             mean.params = [p.detach() for p in self._params]
         self.sent_bits = 0.0
@@ -81,8 +88,8 @@ def train(recipe: Recipe, seed: int, bits: float, workers: int) -> dict[str, flo
     model = recipe.model().train()
     batches = list(batches_of(recipe, workers, seed))
     params = trained(model)
-    reducers = Workers(model, workers, bits)
     optimizer = recipe.optimizer(model)
+    reducers = Workers(model, optimizer, workers, bits)
 
     def rate(step: int) -> float:
         return min((step + 1) / (WARM_UP * len(batches)), (1 - step / len(batches)) / (1 - WARM_UP))
@@ -108,7 +115,7 @@ def main() -> None:
     p.add_argument("--text", type=Path, default=Path("text"), help="see suite/fine_tuning_jobs.py")
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--jobs", nargs="*", choices=LABELS, default=LABELS)
-    p.add_argument("--bits", nargs="*", type=float, choices=WIDTHS, default=[4, 1, 0.5])
+    p.add_argument("--bits", nargs="*", type=float, choices=WIDTHS, default=[4, 3, 2, 1, 0.5])
     p.add_argument("--workers", nargs="*", type=int, choices=(2, 4, 8), default=[MACHINES])
     asked = run.begin_measuring(p)
     makers = recipes(asked.text, asked.cifar) | {

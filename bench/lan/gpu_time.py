@@ -17,9 +17,9 @@ from thinwire.sync.reducer.mean import GradientMean
 
 PRODUCTS = {
     "encode": 2 * POWER_ITERATIONS,
-    "apply": 3,
-    # An owner decodes about one whole gradient in all, and factors at most a third of one.
-    "apply_sum": 3 + 2 * POWER_ITERATIONS / 3,
+    "apply": 2,
+    # An owner decodes about two whole gradients more, and factors at most a third of one.
+    "apply_sum": 4 + 2 * POWER_ITERATIONS / 3,
 }
 """How often each method of `GradientMean` multiplies a bucket's matrices by a factor."""
 
@@ -36,12 +36,12 @@ def _charged(method: Callable[..., Any], products: float) -> Callable[..., Any]:
     place_of_bits = [*signature(method).parameters].index("bits")
 
     @wraps(method)
-    def with_sleep(*arguments: Any) -> Any:
+    def with_sleep(*arguments: Any, **named: Any) -> Any:
         mean, bucket = arguments[:2]
         bits = arguments[place_of_bits]
         if is_low_rank(bits):
             rank = bits * TILE_SIDE / 2 / NUMBER_BITS
             time.sleep(products * 2 * rank * mean.entries[bucket] / GPU_FLOPS)
-        return method(*arguments)
+        return method(*arguments, **named)
 
     return with_sleep

@@ -31,7 +31,7 @@ from bench.tuning import climb
 from recipes.cifar10 import cifar_data, cifar_model
 from thinwire.base.busiest import ddp_link
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
-from thinwire.sync.gradients.codec import encoded_bytes
+from thinwire.sync.gradients.widths import gradient_bytes
 
 COMMAND = "python -m bench.papers.cifar10 --data DIR"
 BITS = 4
@@ -120,7 +120,7 @@ def measure(method: str, epochs: int, lr: float, seed: int, images: Path) -> sto
             point.extend((ddp_link(d, WORKERS, steps), 4 * d * steps))
         if method == SYNCHRONOUS:
             entries = BLOCK * sum(blocks_of(p.numel()) for p in model.parameters())
-            sent = steps * encoded_bytes(entries, BITS)
+            sent = steps * gradient_bytes(entries, BITS)
             point.extend(((WORKERS - 1) * sent, sent))
     found = {"accuracy": round(cifar_model.score(model, test)[1], 2)}
     return found if epochs == SHORT else {**found, "curve": curve}

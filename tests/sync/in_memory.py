@@ -2,6 +2,8 @@
 
 from collections import Counter, defaultdict
 
+import torch
+
 from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
 
@@ -32,12 +34,16 @@ class Exchange:
             Reduction(means[m], bits, Roles(m, members, owners), Mail(self, m)) for m in members
         ]
 
-    def run(self, infos=None):
+    def run(self, infos=None, loss_scales=None):
         """Gives all tensors their mean gradients, and returns the frames."""
         infos = infos or [GradientInfo(divisor=1.0)] * len(self.reductions)
+        scales = loss_scales or [1.0] * len(infos)
         running = {
-            each: each.run(StepFrame(StepHeader(info)), Contribution(info.divisor, info.is_whole))
-            for each, info in zip(self.reductions, infos, strict=True)
+            each: each.run(
+                StepFrame(StepHeader(info)),
+                Contribution(info.divisor / scale, info.is_whole, scale),
+            )
+            for each, info, scale in zip(self.reductions, infos, scales, strict=True)
         }
         for _ in range(8):
             for each in list(running):
@@ -45,7 +51,24 @@ class Exchange:
                     next(running[each])
                 except StopIteration as stop:
                     frames = stop.value
-                    each.mean.write(frames.missing(), 1.0)
                     del running[each]
         assert not running
         return frames
+
+
+def gradients_of(mean) -> torch.Tensor:
+    return torch.cat([(p * 0 if p.grad is None else p.grad).detach().ravel() for p in mean.params])
+
+
+def residual_of(mean) -> torch.Tensor:
+    return torch.cat(mean.residuals).float()
+
+
+def state_of(means) -> torch.Tensor:
+    """Returns the gradients and the residuals of all members."""
+    return torch.cat([t for mean in means for t in (gradients_of(mean), residual_of(mean))])
+
+
+def assert_is_held(residuals: torch.Tensor, missing: torch.Tensor, roundings: int) -> None:
+    """Asserts that residuals hold what is missing, but for that many roundings to bfloat16."""
+    assert (residuals - missing).norm() < 2**-8 * roundings**0.5 * missing.norm()

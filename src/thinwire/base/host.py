@@ -264,19 +264,20 @@ class _Loan:
         if _returns is None:
             return  # When the interpreter ends, modules are emptied before their objects are freed.
         # Each step is atomic in the interpreter: other threads may free and take buffers meanwhile.
+        # Unlike `tuple(shelf.items())`, a copy cannot be interrupted by the garbage collector.
         now, size = next(_returns), self._memory.size
         shelf.setdefault(size, deque()).append((now, self._memory))
         with suppress(IndexError):
             for pieces in tuple(shelf.values()):
                 while pieces and now - pieces[0][0] > RETURNS:
                     pieces.popleft()
-        largest = max((size for size, pieces in tuple(shelf.items()) if pieces), default=0)
+        largest = max((size for size, pieces in shelf.copy().items() if pieces), default=0)
         _shrink_to(max(KEPT, SHELF * largest))
 
 
 def free_bytes() -> int:
     """Returns the total bytes of the free buffers that are kept for reuse."""
-    return sum(size * len(pieces) for size, pieces in tuple(_shelf.items()))
+    return sum(size * len(pieces) for size, pieces in _shelf.copy().items())
 
 
 def _shrink_to(most: int) -> None:

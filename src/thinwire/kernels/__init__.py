@@ -41,7 +41,8 @@ from thinwire.kernels.conventions import (
     packed_bytes,
 )
 from thinwire.kernels.fallback import cpu_fallback
-from thinwire.kernels.gradient_format import Vectors
+from thinwire.kernels.gradient_format import Sections
+from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key, words_from
 from thinwire.kernels.triton_errors import summary
@@ -97,8 +98,11 @@ class Kernels:
         [Tensor | MarkedVector, Tensor, Tensor, BodyShape, Tensor, float, Tensor | None, int],
         Tensor,
     ]
-    encode_gradient: Callable[[Tensor, Tensor, Tensor, int, float], Tensor]
-    apply_gradients: Callable[[Vectors, Sequence[Tensor], int, int, float, Tensor], None]
+    encode_gradient: Callable[[PendingGradient, int, bool], Tensor]
+    gather_gradient: Callable[[PendingGradient], tuple[Tensor, Tensor]]
+    apply_gradients: Callable[
+        [PendingGradient, Sections | None, Sequence[Sections], int, MeanScaling], None
+    ]
 
 
 _chosen: ContextVar[str | None] = ContextVar("thinwire_kernels", default=None)

@@ -11,10 +11,12 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.kernels.conventions import Entries, PendingUpdate
+from thinwire.kernels.gradient_format import Sections
+from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient
 
 _CHANGING = {
     "divide", "update_residual", "keep_largest", "add_entries",
-    "apply_updates", "encode_gradient", "apply_gradients",
+    "apply_updates", "apply_gradients",
 }  # fmt: skip
 """Operations that change their first argument."""
 _ANSWERED_ON_CPU = {"first_nonfinite", "norms", "extrema", "fit", "largest_code"}
@@ -68,6 +70,8 @@ def _to_cpu(given: Any) -> Any:
         )
     if isinstance(given, Entries):
         return Entries(*(_to_cpu(getattr(given, field.name)) for field in fields(given)))
+    if isinstance(given, PendingGradient | MeanScaling | Sections):
+        return type(given)(*map(_to_cpu, given))
     if isinstance(given, tuple | list):
         return tuple(_to_cpu(part) for part in given)
     return host.to_cpu(given) if isinstance(given, Tensor) else given
@@ -76,8 +80,10 @@ def _to_cpu(given: Any) -> Any:
 def _write_back(far: Any, near: Any) -> None:
     if isinstance(far, PendingUpdate):
         _write_back(*((own.anchor, own.params, own.residual) for own in (far, near)))
+    elif isinstance(far, PendingGradient):
+        _write_back(*((*own.gradients, *own.residuals) for own in (far, near)))
     elif isinstance(far, tuple):
         for a, b in zip(far, near, strict=True):
             _write_back(a, b)
     elif far is not None:
-        far.copy_(near)
+        far.detach().copy_(near)

@@ -7,27 +7,31 @@ have the same order, a NaN is above all others, and a difference of them is near
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-BITS = (16, 8, 4, 2)
+BITS = (16, 8, 4, 3, 2)
 """The widths of a code."""
+FLOAT_BITS = 32
+"""The width of a body that holds float32 numbers instead of codes. Its scales only mark the
+blocks: where one is 0, the block counts as zeros, and its numbers are not read."""
 BLOCK = 128
-"""The number of elements that share two scales."""
+"""The number of consecutive elements that share a scale. A *lane* is a position in a block."""
 SCALE_BYTES = 4
-"""The size in bytes of a block's two scales."""
+"""The size in bytes of a block's scale, and of the four weight codes that follow it."""
+TILE_BLOCKS = 32
+"""The maximum number of blocks in a tile. That many blocks carry a weight code for each lane."""
+QUARTER_SHIFT = 5
+"""A lane's index, shifted right by this number, is the quarter of the block in which it lies."""
 
 OCTAVE = 1 << 23
 """The amount by which a float32's bits, read as an integer, grow when the value is doubled."""
 ONE = 127 * OCTAVE
 """The bits of 1.0."""
-NEAR = 2 * OCTAVE
-"""A block's major class holds the elements whose sizes are less than this below the largest."""
-FAR = 6 * OCTAVE
-"""Replaces `NEAR` in a block that has a size at least this far below its largest. Sizes that are
-still lower get no lower weights."""
+EXPONENT = 255 * OCTAVE
+"""The bits that hold a float32's exponent."""
 TINY = ONE - 80 * OCTAVE
 """Smaller magnitudes count as 0. So no result depends on subnormal numbers, which are slow, and
 which a process may have told its processor to flush."""
@@ -35,30 +39,76 @@ HUGE = ONE + 100 * OCTAVE
 """Magnitudes from here on count as an overflow, so that the sum of all bodies is finite."""
 
 LEAST_SCALE = (ONE - 96 * OCTAVE) >> 16
-"""The smallest valid scale above 0, as a word of 16 bits."""
+"""The smallest valid magnitude of a scale above 0, as a word of 16 bits."""
 MOST_SCALE = HUGE >> 16
-"""The largest valid scale."""
+"""The largest valid magnitude of a scale."""
+SCALE_MAGNITUDE = 0x7FFF
+"""The bits of a scale without its sign."""
 OVERFLOW = 0x7FC0
-"""The scale of a class in which an element has overflowed: a NaN in bfloat16."""
+"""The scale of a block in which an element has overflowed: a NaN in bfloat16."""
 
-KNEE = 4
-"""4-bit levels are 1 apart up to this level, and then 2 apart, since most elements are small."""
-LARGE_LEVEL = 16
-"""The larger of the two levels of 2-bit codes. A scale's four lowest bits hold the smaller."""
-SPLIT = 1.2
-"""With 2-bit codes, magnitudes above this multiple of their mean take the larger level."""
-SPLIT_WITH_ZEROS = 0.75
-"""Replaces `SPLIT` if the smaller level is 0. Both are optimal for normally distributed values."""
-HIGHEST_SPLIT = 32000.0
-"""A threshold stays below the largest 16-bit code of its class, which is at least 32511."""
+WEIGHT_SHIFT = 22
+"""A weight's bits are `ONE - (code << WEIGHT_SHIFT)`, so each code lowers it by half an octave."""
+MAX_WEIGHT_CODE = 15
+SUM_OCTAVES = 14
+"""A block's magnitudes are summed as integers, of which the largest is 2**14 or more."""
+FINE = 128
+"""Sums that fit a scale count each element in this many parts of a level."""
+MAX_STRETCH = 1.5
+"""An unbiased scale is at most this multiple of the least-squares one. From 2 on, the error could
+exceed u itself, and the residual would grow."""
+MAX_FITTED_BITS = 4
+"""Up to this width, a block's scale is fitted to its codes."""
 
-RATE = 1 / 64
-"""The weight of a step's gradient in the sizes."""
-FIRST_WEIGHT = 8.0
-"""An element's first gradient gets up to this weight, capped at its block's largest magnitude."""
 
-Vectors = tuple[Tensor, Tensor, Tensor]
-"""A gradient, its residual and its sizes: each (n,) float32, contiguous, on one device."""
+class Levels(NamedTuple):
+    """The levels that the codes of one width stand for.
+
+    Args:
+        top: a block's largest magnitude, in units of the distance between the levels near 0.
+        knee: levels are 1 apart up to this magnitude, and then 2 apart.
+    """
+
+    top: float
+    knee: int
+
+
+LEVELS = {
+    16: Levels(32767.0, 32768),
+    8: Levels(127.0, 128),
+    4: Levels(12.5, 4),
+    3: Levels(6.0, 2),
+    2: Levels(2.4, 2),
+    FLOAT_BITS: Levels(0.0, 0),
+}
+
+
+class Sections(NamedTuple):
+    """The codes and the scales of some consecutive blocks of a body; each is a uint8 vector."""
+
+    codes: Tensor
+    scales: Tensor
+
+    @staticmethod
+    def of_floats(numbers: Tensor, marks: Tensor) -> Sections:
+        """Returns a body of `FLOAT_BITS`, given its float32 numbers and an int32 for each block."""
+        return Sections(numbers.view(torch.uint8), marks.view(torch.uint8))
+
+    def part(self, bits: int, blocks: range) -> Sections:
+        """Returns views of some of the blocks."""
+        row = BLOCK * bits // 8
+        codes = self.codes[row * blocks.start : row * blocks.stop]
+        return Sections(codes, self.scales[SCALE_BYTES * blocks.start : SCALE_BYTES * blocks.stop])
+
+
+def per_top(bits: int) -> float:
+    """Returns the unit in which a block is rounded, as a multiple of its largest magnitude."""
+    return 1 / (LEVELS[bits].top * (FINE if bits <= MAX_FITTED_BITS else 1))
+
+
+def max_stretch(is_unbiased: bool) -> float:
+    """Returns the largest multiple of the least-squares scale that a block's scale may be."""
+    return MAX_STRETCH if is_unbiased else 1.0
 
 
 def blocks_of(entries: int) -> int:
@@ -76,47 +126,14 @@ def body_bytes(entries: int, bits: int) -> int:
     return code_bytes(entries, bits) + SCALE_BYTES * blocks_of(entries)
 
 
-def top_level(bits: int) -> float:
-    """Returns the magnitude of a class's largest element, in units of the class's scale.
-
-    4-bit codes round it down to 10: that takes from Adam's second moment about what the rounding of
-    the other elements adds. 2-bit codes are derived from 16-bit codes.
-    """
-    return {16: 32767, 8: 127, 4: 10.99, 2: 32767}[bits]
-
-
-def scales_of(body: Tensor, entries: int) -> Tensor:
-    """Returns a body's scales as (2 blocks,) int16; they are copied only from an odd address."""
-    section = body[len(body) - SCALE_BYTES * blocks_of(entries) :]
-    if section.storage_offset() % 2 or section.data_ptr() % 2:
-        section = section.clone()
-    return section.view(torch.int16)
-
-
 def has_overflow(body: Tensor, blocks: int) -> Tensor:
     """Returns whether a body has the mark of an overflow, as one bool on its device."""
-    return scales_of(body, BLOCK * blocks).max() > MOST_SCALE
+    high_bytes = body[len(body) - SCALE_BYTES * blocks + 1 :: SCALE_BYTES]
+    return high_bytes.eq(OVERFLOW >> 8).any()
 
 
-def sections_of(body: Tensor, bits: int, blocks: range | None = None) -> tuple[Tensor, Tensor]:
-    """Returns views of the codes and of the scales of some blocks of a body; by default of all."""
+def sections_of(body: Tensor, bits: int) -> Sections:
+    """Returns views of the codes and of the scales of a body."""
     row = BLOCK * bits // 8
-    count = len(body) // (row + SCALE_BYTES)
-    first, last = (0, count) if blocks is None else (blocks.start, blocks.stop)
-    scales = body[row * count :]
-    return body[row * first : row * last], scales[SCALE_BYTES * first : SCALE_BYTES * last]
-
-
-def check_layout(vectors: Sequence[Tensor], bodies: Sequence[Tensor], bits: int) -> None:
-    """Raises a ValueError unless a kernel can read these vectors and bodies within their bounds."""
-    if bits not in BITS:
-        raise ValueError(f"bits is {bits!r}: choose from {BITS}")
-    entries = vectors[0].numel()
-    expected = [(vector, torch.float32, entries) for vector in vectors]
-    expected += [(body, torch.uint8, body_bytes(entries, bits)) for body in bodies]
-    for tensor, dtype, length in expected:
-        if tensor.dtype != dtype or tensor.shape != (length,) or not tensor.is_contiguous():
-            raise ValueError(
-                f"expected ({length},) {dtype}, contiguous, but got {tuple(tensor.shape)} "
-                f"{tensor.dtype} with strides {tensor.stride()}"
-            )
+    end = body.numel() // (row + SCALE_BYTES) * row
+    return Sections(body[:end], body[end:])

@@ -33,6 +33,7 @@ from torch import Tensor
 from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
+from thinwire.kernels.gradient_tiles import PendingGradient
 from thinwire.kernels.readiness import OF_THIS_PROCESS, Readiness
 
 LOG = logging.getLogger("thinwire")
@@ -238,6 +239,8 @@ def expected_seconds(operation: str, given: tuple[Any, ...]) -> float:
 def _entries(given: Any) -> int:
     if isinstance(given, PendingUpdate):
         return given.anchor.numel()
+    if isinstance(given, PendingGradient):
+        return sum(given.tiling.lengths)
     if isinstance(given, MarkedVector):
         return given.x.numel()
     if isinstance(given, tuple):

@@ -22,6 +22,8 @@ from thinwire.base.flat import starts_of
 from thinwire.errors import ConfigError
 from thinwire.kernels import reference
 from thinwire.kernels.conventions import CHUNK, HELD, PARAM_DTYPES, Entries, PendingUpdate
+from thinwire.kernels.gradient_format import BLOCK, FLOAT_BITS, Sections, sections_of
+from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient, Segment, Tiling
 from thinwire.kernels.masks import mask_of
 from thinwire.kernels.triton_errors import summary, triton_version
 
@@ -156,20 +158,38 @@ def trials(
 
 
 def _gradient_trials(v: Tensor, bits: int, defined: Any) -> dict[str, Trial]:
-    residual, sizes = v * 0.1, v.roll(64).abs() * (v.abs() > 0.1)
-    bodies = [defined.encode_gradient(g, residual, sizes, bits, 0.7) for g in (v * 1, v.flip(0))]
+    """Returns trials on a vector, and on matrices with many and with few rows, in three dtypes."""
+    matrices = [v.repeat(-(-rows * BLOCK // len(v)))[: rows * BLOCK] for rows in (32, 9)]
+    gradients = [t.to(dtype) for t, dtype in zip((v, *matrices), PARAM_DTYPES, strict=True)]
+    lengths = [len(gradient) for gradient in gradients]
+    segments = (Segment(index, 0, n, BLOCK if index else 1) for index, n in enumerate(lengths))
+    tiling = Tiling.of(lengths, segments)
 
-    def encode_gradient(table: Any, to: Send) -> Any:
-        gradient = to(v)
-        return table.encode_gradient(gradient, to(residual), to(sizes), bits, 0.7), gradient
+    def pending(to: Send, *addends: Tensor) -> PendingGradient:
+        residuals = [to((0.1 * gradient.flip(0)).bfloat16()) for gradient in gradients]
+        bodies = [sections_of(to(addend), bits) for addend in addends]
+        return PendingGradient(tiling, [*map(to, gradients)], residuals, 0.7, bodies)
+
+    other = defined.encode_gradient(pending(Tensor.clone)._replace(factor=-0.4), bits)
+    own = defined.encode_gradient(pending(Tensor.clone, other), bits)
+    floats, peaks = defined.gather_gradient(pending(Tensor.clone))
 
     def apply_gradients(table: Any, to: Send) -> Any:
-        vectors, skip = (to(v), to(residual), to(sizes)), to(host.zeros(1).bool())
-        table.apply_gradients(vectors, [to(body) for body in bodies], bits, 1, 0.3, skip)
-        table.apply_gradients(vectors, [], bits, -1, 0.7, skip)
-        return vectors
+        coded, plain = pending(to, other), pending(to)
+        bodies = [sections_of(to(body), bits) for body in (other, own)]
+        scaling = MeanScaling(0.3, to(host.floats([2.0])), to(host.zeros(len(lengths)).bool()))
+        table.apply_gradients(coded, bodies[1], bodies, bits, scaling)
+        halves = Sections.of_floats(to(0.5 * floats), to(peaks.gt(0.5).int()))
+        table.apply_gradients(plain, halves, [halves], FLOAT_BITS, MeanScaling(0.3))
+        return coded.gradients, coded.residuals, plain.gradients, plain.residuals
 
-    return {"encode_gradient": encode_gradient, "apply_gradients": apply_gradients}
+    return {
+        "encode_gradient": lambda table, to: table.encode_gradient(
+            pending(to, other), bits, bits > 2
+        ),
+        "gather_gradient": lambda table, to: table.gather_gradient(pending(to)),
+        "apply_gradients": apply_gradients,
+    }
 
 
 def variants() -> Iterator[tuple[str, Trial]]:
@@ -184,7 +204,7 @@ def variants() -> Iterator[tuple[str, Trial]]:
     packed = reference.pack(codes, 2)
     yield "pack of 2 bits", lambda table, to: table.pack(to(codes), 2)
     yield "unpack of 2 bits", lambda table, to: table.unpack(to(packed), len(codes), 2)
-    for bits in (16, 8, 2):
+    for bits in (16, 8, 3, 2):
         for operation, trial in _gradient_trials(vector(), bits, reference).items():
             yield f"{operation} of {bits} bits", trial
 

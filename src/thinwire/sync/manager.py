@@ -241,14 +241,12 @@ class Manager:
         self._overlap.pass_ends()
         info = frame.header.gradient
         factor = 1.0 if is_sum and info.divisor else info.divisor
-        contribution = Contribution(factor / loss_scale, info.is_whole)
+        contribution = Contribution(factor / loss_scale, info.is_whole, loss_scale)
         exchanged = self._run(self._exchange(mean, frame, contribution, measurements))
         if exchanged is None:
             self.member.take_whole_steps()
             return None
         frames = exchanged.frames
-        if not frames.is_void:
-            mean.write({*frames.missing()}, loss_scale)
         if not self._decisions.is_routine(frames):
             self._run(self._decisions.exchange_ends(exchanged, measurements))
         return exchanged
@@ -408,7 +406,7 @@ class Manager:
         if exchanged.frames.reports or self._reviewer.is_near(group):
             connections = group.mailbox.connections
             member.link.exchange_ends(
-                exchanged.received, connections, start_time, len(mean.flat), bits
+                exchanged.received, connections, start_time, sum(mean.entries), bits
             )
             self._log_routes(group)
             # Each change of the members leads to a review, so no branch is missed here.
@@ -434,8 +432,8 @@ class Manager:
         exchanges = estimates.exchanges
         costs = replica.costs(2)
         link = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
-        if len(mean.flat) > self._largest_entries:
-            self._largest_entries = len(mean.flat)
+        if sum(mean.entries) > self._largest_entries:
+            self._largest_entries = sum(mean.entries)
             self._reachable_bits = fewest_bits(mean.shapes)
         link = link._replace(
             round_seconds=costs.round,

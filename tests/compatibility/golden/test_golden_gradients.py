@@ -1,4 +1,4 @@
-"""A gradient's body, and the sizes that decode it, never change. A reader of FORMAT.md agrees."""
+"""A gradient's body changes only with the protocol. A reader of FORMAT.md decodes it alike."""
 
 from __future__ import annotations
 
@@ -6,43 +6,47 @@ import struct
 from pathlib import Path
 
 import pytest
+import torch
 from torch import Tensor
 
 from tests.compatibility.golden.test_golden_frames import check_golden
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.kernels import reference
-from thinwire.sync.gradients.codec import BITS, GradientCodec
+from thinwire.kernels.gradient_format import BITS
+from thinwire.kernels.gradient_tiles import MeanScaling
+from thinwire.sync.reducer.mean import GradientMean
 
 FOLDER = Path(__file__).with_name("gradients")
-N = 300
+SHAPES = (300,), (36, 256)
+"""A vector, and a matrix with tiles of 32 and of 4 blocks."""
 
 
-def gradient_of(step: int) -> Tensor:
-    """Returns entries of three magnitudes, and zeros, made by exact arithmetic alone."""
-    uniform = (reference.words(N, (step, 1)) % 4096 - 2048).float() / 2048
-    units = host.floats([1.0] * 60 + [2.0**-3] * 100 + [2.0**-12] * 80 + [0.0] * 30 + [8.0] * 30)
-    return uniform * uniform.abs() * units
+def gradient_of(shape: tuple[int, ...], step: int) -> Tensor:
+    """Returns elements of several magnitudes, and zeros, made by exact arithmetic alone."""
+    n = torch.Size(shape).numel()
+    uniform = (reference.words(n, (step, 1)) % 4096 - 2048).float() / 2048
+    units = host.floats([1.0] * 60 + [2.0**-3] * 100 + [2.0**-12] * 36 + [0.0] * 30 + [8.0] * 30)
+    return (uniform * uniform.abs() * units.repeat(n // 256 + 1)[:n]).view(shape)
 
 
-def third_step(bits: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Returns the sizes before the third step, its body, and what that decodes to."""
-    codec = GradientCodec(N, host.CPU)
+def third_step(bits: int) -> tuple[Tensor, list[Tensor]]:
+    """Returns the body of the third step, and the gradients that it decodes to."""
+    mean = GradientMean([torch.zeros(shape) for shape in SHAPES])
     for step in range(3):
-        sizes = codec.sizes.clone()
-        gradient = gradient_of(step)
-        body = codec.encode(gradient, bits)
-        codec.apply(gradient, [body], bits, 0)
-    return sizes, body, gradient
+        for p in mean.params:
+            p.grad = gradient_of(p.shape, step)
+        body = mean.encode(0, bits, 1.0)
+        mean.apply(0, [body], bits, 1.0, MeanScaling(1.0))
+    return body.tensor, [p.grad for p in mean.params]
 
 
 @pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("table", ["reference", "cpu"])
-def test_a_body_and_its_sizes_are_what_the_file_holds(table: str, bits: int, rewrite: bool) -> None:
+def test_a_body_is_what_the_file_holds(table: str, bits: int, rewrite: bool) -> None:
     with kernels.use(table):
-        sizes, body, _ = third_step(bits)
-    found = bytes(host.bytes_of(sizes)) + bytes(host.bytes_of(body))
-    path = FOLDER / f"sizes_and_body_{bits}.bin"
+        found = bytes(host.bytes_of(third_step(bits)[0]))
+    path = FOLDER / f"body_{bits}.bin"
     if rewrite:
         path.write_bytes(found)
     check_golden(found, path)
@@ -52,30 +56,38 @@ def float_of(word: int) -> float:
     return struct.unpack("<f", struct.pack("<I", word))[0]
 
 
-def decoded_by_the_page(keys: list[int], body: bytes, bits: int, entry: int) -> float:
-    block, j = divmod(entry, 128)
-    own = keys[128 * block : 128 * block + 128]
-    below = max(own) - own[j]
-    limit = 2 << 23 if max(own) - min(own) < 6 << 23 else 6 << 23
-    weight = float_of(0x3F800000 - min(below, 6 << 23) // 2)
-    word = struct.unpack_from("<2H", body, len(keys) * bits // 8 + 4 * block)[below >= limit]
+def code_by_the_page(codes: bytes, bits: int, lane: int) -> int:
     if bits == 16:
-        (code,) = struct.unpack_from("<H", body, 2 * entry)
-    else:
-        width = 16 * bits
-        code = (body[block * width + j % width] >> j // width * bits) % (1 << bits)
-    level = code - (1 << bits) if code >> bits - 1 else code
-    if bits == 4:
-        level = 2 * level - max(-4, min(level, 4))
-    if bits == 2:
-        level = (16 if code & 1 else word & 15) * (-1 if code & 2 else 1)
-        word &= ~15
-    return float(level * host.float_(weight * float_of(word << 16)))
+        return struct.unpack_from("<H", codes, 2 * lane)[0]
+    if bits == 3:
+        return code_by_the_page(codes, 2, lane) + 4 * code_by_the_page(codes[32:], 1, lane)
+    width = 16 * bits
+    return (codes[lane % width] >> lane // width * bits) % (1 << bits)
+
+
+def decoded_by_the_page(body: bytes, bits: int, first: int, place: int, shift: int) -> list[float]:
+    """Decodes the block at a place in the tile whose first block is `first`."""
+    scales = len(body) // (16 * bits + 4) * 16 * bits
+    (word,) = struct.unpack_from("<H", body, scales + 4 * (first + place))
+    knee = {4: 4, 3: 2}.get(bits, 1 << bits)
+    values = []
+    for lane in range(128):
+        index = (lane >> shift) + 4 * place * (shift == 5)
+        (carried,) = struct.unpack_from("<H", body, scales + 4 * (first + index // 4) + 2)
+        weight = float_of(0x3F800000 - ((carried >> 4 * (index % 4)) % 16 << 22))
+        k = code_by_the_page(body[(first + place) * 16 * bits :], bits, lane) - (1 << bits - 1)
+        level = 2 * k - max(-knee, min(k, knee))
+        values.append(float(level * host.float_(weight * float_of(word << 16))))
+    return values
 
 
 @pytest.mark.parametrize("bits", BITS)
 def test_the_page_of_the_format_decodes_the_file(bits: int) -> None:
-    held = (FOLDER / f"sizes_and_body_{bits}.bin").read_bytes()
-    keys = [*struct.unpack_from(f"<{N}I", held), *[0] * (-N % 128)]
-    found = [decoded_by_the_page(keys, held[4 * N :], bits, entry) for entry in range(N)]
-    assert found == third_step(bits)[2].tolist()
+    body = (FOLDER / f"body_{bits}.bin").read_bytes()
+    vector, matrix = third_step(bits)[1]
+    found = [value for n in range(3) for value in decoded_by_the_page(body, bits, 0, n, 5)]
+    assert found[:300] == vector.tolist()
+    tiles = [tile for rows in matrix.split(32) for tile in rows.split(128, 1)]
+    for tile, first, shift in zip(tiles, (3, 35, 67, 71), (0, 0, 3, 3), strict=True):
+        found = [decoded_by_the_page(body, bits, first, n, shift) for n in range(len(tile))]
+        assert found == tile.tolist()

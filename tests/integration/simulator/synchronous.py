@@ -98,7 +98,6 @@ class SynchronousScript(Script):
         self._check: ReplicaCheck | None = None
         self.last_exchange: tuple[str, int, int] | None = None
         self._mean: GradientMean | None = None
-        self._sizes: torch.Tensor | None = None
         self._target = self.position = self.step
         while not self.got_sigterm and self.step < scenario.steps:
             self._take_step()
@@ -237,7 +236,6 @@ class SynchronousScript(Script):
             self._model.trained.data.copy_(entries["trained"])
             self.windows.in_model = Counter(self._machine.models[entries["ledger"]])
             self.position = catch_up.state.steps[0]
-            self._sizes = entries["sizes"] if self.sync.group else None
             self._mean = None
             self._check = None
 
@@ -263,11 +261,11 @@ class SynchronousScript(Script):
         self.steps_behind += self._is_outranked()
         if self.last_exchange is not None:
             rounds_alike = not any(each.rounding for each in self._scenario.machines)
-            digest = self.digest() if rounds_alike else crc32(self._mean.flat.numpy())
+            digest = self.digest() if rounds_alike else crc32(weight.grad.float().numpy())
             self._machine.exchanges[self.last_exchange].add((self.step, digest))
         self._check = None
         if self.sync.group is None:
-            self._mean = self._sizes = None
+            self._mean = None
         else:
             self._equalize(is_skipped)
 
@@ -294,15 +292,13 @@ class SynchronousScript(Script):
                 weight.data.copy_(sent)
                 self.repairs += 1
         if repairs.step_ends(0) or was_skipped or left == 1:
-            self._check = make_drift_check(self.step + 1, 0, [weight], [], self._mean.codec.sizes)
+            self._check = make_drift_check(self.step + 1, 0, [weight], [])
 
     def _exchange(self, samples: Counter) -> Counter:
         """Gives the weight the mean gradient, and returns the samples in that."""
         sync = self.sync
         if self._mean is None:
             self._mean = GradientMean(self._model.trained.detach().chunk(BUCKETS), least=1)
-            if self._sizes is not None:
-                self._mean.codec.sizes.copy_(self._sizes)
         exchange = sync.group.view.group, sync.group.index
         parts = self._machine.models
         parts[exchange, self.rank] = samples
@@ -342,8 +338,7 @@ class SynchronousScript(Script):
         return {0: self.step}
 
     def digest(self) -> int:
-        sizes = b"" if self._mean is None else self._mean.codec.sizes.numpy()
-        return crc32(sizes, crc32(self._model.trained.detach().float().numpy())) | 1
+        return crc32(self._model.trained.detach().float().numpy()) | 1
 
     def mismatch(self, signature, machine) -> str:
         return ""
@@ -354,8 +349,7 @@ class SynchronousScript(Script):
     def entries(self, content: str) -> dict:
         ledger = self.process.random_bytes(8).hex()
         self._machine.models[ledger] = Counter(self.windows.in_model)
-        sizes = None if self._mean is None else self._mean.codec.sizes
-        return {"trained": self._model.trained.detach(), "sizes": sizes, "ledger": ledger}
+        return {"trained": self._model.trained.detach(), "ledger": ledger}
 
     def costs(self, machines: int) -> StepCosts:
         return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)

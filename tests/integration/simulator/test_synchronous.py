@@ -229,17 +229,15 @@ def test_repairs_are_rare_and_cheap_and_end_in_one_model(rounding, least, most) 
     assert seconds_of(cluster) < 1.025 * seconds_of(alike)
 
 
-@pytest.mark.quick("0-weights-2")
+@pytest.mark.quick("0-2")
 @pytest.mark.parametrize("machines", [2, 3])
-@pytest.mark.parametrize(("culprit", "what"), [(0, "weights"), (1, "weights"), (1, "sizes")])
-def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit, what) -> None:
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit) -> None:
     equalize = SynchronousScript._equalize
 
     def with_damage(script, was_skipped):
-        if (script.rank, script.step, what) == (culprit, 12, "weights"):
+        if (script.rank, script.step) == (culprit, 12):
             script._model.trained.data[3, 5] = torch.nan
-        if (script.rank, script.step, what) == (culprit, 15, "sizes"):
-            script._mean.codec.sizes.view(torch.int32)[7] ^= 1
         equalize(script, was_skipped)
 
     monkeypatch.setattr(SynchronousScript, "_equalize", with_damage)

@@ -122,6 +122,8 @@ def _compile_all(target: str = "90") -> dict[str, str]:
     from thinwire.base import host
     from thinwire.kernels import gpu
     from thinwire.kernels.gpu import quantization
+    from thinwire.kernels.gradient_format import BITS, FLOAT_BITS, Sections, sections_of
+    from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient, Segment, Tiling
 
     texts: dict[str, str] = {}
 
@@ -190,9 +192,12 @@ def _compile_all(target: str = "90") -> dict[str, str]:
     gpu.encode_index(torch.cat([index[:5], index[-5:]]), few, starts)
     assert gpu.decode_index(section.to(torch.uint8), few, starts)[0] is not None
     quantization.mark_codes_above(packed, n, width, 3, few.int())
-    for bits in (16, 8, 4, 2):
-        body = gpu.encode_gradient(v, v, v, bits, 1.0)
-        gpu.apply_gradients((v, v, v), [body, body], bits, 0, 0.5, ones[:1].bool())
+    gradient = PendingGradient(Tiling.of([n], [Segment(0, 0, n)]), [v], [v.bfloat16()])
+    floats = Sections.of_floats(*gpu.gather_gradient(gradient))
+    gpu.apply_gradients(gradient, floats, [floats], FLOAT_BITS, MeanScaling(0.5))
+    for bits in BITS:
+        body = sections_of(gpu.encode_gradient(gradient, bits), bits)
+        gpu.apply_gradients(gradient, body, [body], bits, MeanScaling(0.5))
     return texts
 
 

@@ -37,7 +37,7 @@ def test_one_good_step_ends_the_evidence_for_local_steps() -> None:
 
 def test_the_time_of_compression_counts_against_low_rank_factors() -> None:
     assert best_bits(costs_at(50)) == 1
-    assert best_bits(costs_at(50)._replace(factoring=0.4), may_be_local=False) == 2
+    assert best_bits(costs_at(50)._replace(factoring=0.4), may_be_local=False) == 3
     assert best_bits(costs_at(50)._replace(factoring=0.4)) == LOCAL
 
 

@@ -20,7 +20,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
-from tests.sync.in_memory import Exchange
+from tests.sync.in_memory import Exchange, assert_is_held
+from thinwire.sync.gradients import hook
 from thinwire.sync.reducer.mean import GradientMean
 
 CASES: dict[str, Callable[[torch.device], None]] = {}
@@ -71,9 +72,10 @@ class Job:
                 self.optimizer.step()
         return flat(self.model.parameters())
 
-    def held(self, key: str) -> Tensor:
-        tensors = self.state.state_dict()["tensors"]
-        return flat(tensors[name][key] for name, _ in self.model.named_parameters())
+    def residual(self) -> Tensor:
+        stored = self.state.state_dict()["tensors"]
+        params = self.model.named_parameters()
+        return flat(stored[name]["residual"] if name in stored else 0 * p for name, p in params)
 
 
 def flat(tensors) -> Tensor:
@@ -102,7 +104,7 @@ def ranks_stay_identical_and_near_plain_ddp(device) -> None:
     plain = Job(device, None)
     first = plain.train([])
     moved = plain.train(range(12)) - first
-    for bits, limit in {16: 0.001, 8: 0.04, 4: 0.15, 2: 0.4}.items():
+    for bits, limit in {16: 0.001, 8: 0.04, 4: 0.15, 3: 0.25, 2: 0.4}.items():
         weights = of_all_ranks(Job(device, bits).train(range(12)), device)
         assert (weights == weights[0]).all()
         assert 0 < apart(weights[0] - first, moved) < limit, bits
@@ -111,17 +113,17 @@ def ranks_stay_identical_and_near_plain_ddp(device) -> None:
 @case
 def the_mean_has_the_bits_of_synchronous_steps(device) -> None:
     N = dist.get_world_size()
-    model = nn.Linear(128 * N, 1, bias=False).to(device)  # Each rank owns one block.
+    model = nn.Linear(4096 * N, 1, bias=False).to(device)  # Each rank owns one tile.
     ddp = DistributedDataParallel(model)
     ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)
-    means = [GradientMean([torch.zeros(128 * N, requires_grad=True)]) for _ in range(N)]
-    for rows in torch.randn(4, N, 128 * N, generator=torch.Generator().manual_seed(0)):
+    means = [GradientMean([torch.zeros(4096 * N, requires_grad=True)]) for _ in range(N)]
+    for rows in torch.randn(4, N, 4096 * N, generator=torch.Generator().manual_seed(0)):
         model.zero_grad()
         ddp(rows[dist.get_rank()].to(device)).backward()
         for mean, row in zip(means, rows, strict=True):
             mean.params[0].grad = row.clone()
         Exchange(means, 4, range(N) if N > 2 else ()).run()
-        assert torch.equal(flat([model.weight.grad]), means[0].flat)
+        assert torch.equal(flat([model.weight.grad]), means[0].params[0].grad)
 
 
 @case
@@ -134,8 +136,8 @@ def nothing_is_lost_when_ddp_rebuilds_its_buckets(device) -> None:
         missing += plain.backward(number) - job.backward(number)
     assert len([count for index, count in job.layouts if index == 0]) == 2
     assert missing.abs().max() > 0.001
-    residuals = of_all_ranks(job.held("residual"), device)
-    torch.testing.assert_close(residuals.mean(0), missing, atol=1e-6, rtol=0)
+    residuals = of_all_ranks(job.residual(), device)
+    assert_is_held(residuals.mean(0), missing, roundings=4)
 
 
 @case
@@ -162,11 +164,11 @@ def no_sync_sends_the_accumulated_gradient(device) -> None:
 @case
 def an_overflow_on_one_rank_skips_the_step_and_spares_the_state(device) -> None:
     job = Job(device, scaler=torch.amp.GradScaler(device.type, init_scale=1024))
-    before = job.train(range(3)), job.held("residual"), job.held("sizes")
+    before = job.train(range(3)), job.residual()
     factor = torch.inf if dist.get_rank() == 1 else 1
     # In the last bucket only, when the others have been sent.
     with job.model[0].bias.register_hook(lambda gradient: gradient * factor):
-        after = job.train([3]), job.held("residual"), job.held("sizes")
+        after = job.train([3]), job.residual()
     assert flat(p.grad for p in job.model.parameters()).isnan().all()
     assert all(map(torch.equal, before, after))
     assert job.scaler.get_scale() == 512
@@ -184,8 +186,8 @@ def the_residual_follows_the_scale(device) -> None:
         plain.optimizer.zero_grad()
         missing += plain.backward(number) - flat(p.grad for p in job.model.parameters())
     assert job.scaler.get_scale() == 2**20
-    residuals = of_all_ranks(job.held("residual"), device)
-    torch.testing.assert_close(residuals.mean(0), missing, atol=1e-6, rtol=0)
+    residuals = of_all_ranks(job.residual(), device)
+    assert_is_held(residuals.mean(0), missing, roundings=4)
 
 
 @case
@@ -206,33 +208,38 @@ def a_rank_that_runs_out_of_data_can_join(device) -> None:
     job = Job(device)
     with job.ddp.join():
         job.train(range(2 + dist.get_rank()))
-    sizes = of_all_ranks(job.held("sizes"), device)
-    assert (sizes == sizes[0]).all()
+    steps = of_all_ranks(torch.tensor([job.state.state_dict()["steps"]]), device)
+    assert (steps == 1 + dist.get_world_size()).all()
 
 
 @case
 def a_wrong_state_is_refused(device) -> None:
     job = Job(device)
     job.train(range(2))
-    saved, sizes = job.state.state_dict(), job.held("sizes")
-    short = {"0.bias": {"residual": torch.zeros(3), "sizes": torch.zeros(3)}}
+    saved = job.state.state_dict()
+    short = {"0.bias": {"residual": torch.zeros(3).bfloat16()}}
+    damaged = {"4.bias": {"residual": torch.full((3,), torch.nan).bfloat16()}}
     for wrong, message in (
         ({"rank": 7}, "state of rank 7.*residual=False"),
-        ({"format": 2}, "the format 2"),
+        ({"format": 3}, "the format 3"),
+        ({"tensors": damaged}, "at '4.bias'.* damaged"),
         ({"tensors": {"head": {}}}, "'head', which this model lacks"),
         ({"tensors": short}, r"at '0.bias'.* is \(3,\)"),
     ):
         with pytest.raises(tw.ConfigError, match=message):
             job.state.load_state_dict(saved | wrong)
     job.state.load_state_dict(saved | {"rank": 7}, residual=False)
-    assert torch.equal(job.held("sizes"), sizes)
-    assert not job.held("residual").any()
+    assert job.state.state_dict()["steps"] == 2
+    assert not job.residual().any()
 
 
 @case
 def ranks_that_would_decode_differently_all_raise(device) -> None:
     with pytest.raises(tw.ConfigError, match=r"different bits, \[4, 8"):
         Job(device, 8 if dist.get_rank() else 4).backward(0)
+    other_release = mock.patch.object(hook, "PROTOCOL", hook.PROTOCOL + dist.get_rank())
+    with other_release, pytest.raises(tw.ConfigError, match="install the same release"):
+        Job(device).backward(0)
     trained, job = Job(device), Job(device)
     trained.backward(0)
     if dist.get_rank() == 1:
@@ -279,8 +286,8 @@ def check_nothing_is_lost(job: Job, device: torch.device, steps: int) -> None:
         assert (means == means[0]).all()
         missing += plain.backward(number) - means[0]
     assert missing.abs().max() > 0.0005
-    residuals = of_all_ranks(job.held("residual"), device)
-    torch.testing.assert_close(residuals.mean(0), missing, atol=2e-6, rtol=0)
+    residuals = of_all_ranks(job.residual(), device)
+    assert_is_held(residuals.mean(0), missing, roundings=steps)
 
 
 @case
@@ -297,10 +304,10 @@ def a_low_rank_run_survives_an_overflow_and_resumes_bit_for_bit(device) -> None:
         return Job(device, 0.5, scaler=scaler, wide=True, bucket_cap_mb=25)
 
     job = new_job()
-    before = job.train(range(6)), job.held("residual"), job.held("sizes")
+    before = job.train(range(6)), job.residual()
     factor = torch.inf if dist.get_rank() == 1 else 1
     with job.model[2].weight.register_hook(lambda gradient: gradient * factor):
-        after = job.train([6]), job.held("residual"), job.held("sizes")
+        after = job.train([6]), job.residual()
     assert all(map(torch.equal, before, after))
     parts = ("model", "optimizer", "state", "scaler")
     resumed = new_job()
@@ -330,7 +337,7 @@ def an_unused_parameter_keeps_its_residual(device) -> None:
         residuals.append(of_all_ranks(own, device).sum(0))
     assert model[0].weight.grad is None
     assert residuals[4].std() > 1
-    torch.testing.assert_close(residuals[5], residuals[4], atol=1e-3, rtol=0)
+    assert torch.equal(residuals[5], residuals[4])
 
 
 @case
@@ -339,9 +346,7 @@ def the_ranks_of_a_machine_send_one_gradient(device) -> None:
         for bits in (2, 0.5):
             job = Job(device, bits, wide=True)
             check_nothing_is_lost(job, device, steps=6)
-            assert bool(job.held("residual").any()) == (dist.get_rank() < 2)
-            sizes = of_all_ranks(job.held("sizes"), device)
-            assert (sizes == sizes[0]).all()
+            assert bool(job.residual().any()) == (dist.get_rank() < 2)
         job = Job(device, scaler=torch.amp.GradScaler(device.type, init_scale=1024))
         before = job.train(range(2))
         factor = torch.inf if dist.get_rank() == dist.get_world_size() - 1 else 1
@@ -355,12 +360,56 @@ def residuals_that_all_ranks_have_saved_move_to_the_first_of_each_machine(device
     job.train(range(2))
     saved = job.state.state_dict()
     del saved["steps"]  # Earlier releases have not stored them.
-    total = of_all_ranks(job.held("residual"), device).mean(0)
+    total = of_all_ranks(job.residual(), device).mean(0)
     with first_rank_on_its_own_machine():
         resumed = Job(device, 16)
         resumed.state.load_state_dict(saved)
         expected = Job(device, None).backward(5) + total
         assert apart(resumed.backward(5), expected) < 1e-3
+
+
+@case
+def a_state_of_format_1_continues_with_its_residual(device) -> None:
+    job = Job(device, 2)
+    job.train(range(2))
+    saved = job.state.state_dict()
+    tensors = {
+        name: {"residual": each["residual"].float(), "sizes": each["residual"].float().abs()}
+        for name, each in saved["tensors"].items()
+    }
+    resumed = Job(device, 2)
+    resumed.state.load_state_dict(saved | {"format": 1, "tensors": tensors})
+    assert resumed.residual().any()
+    assert torch.equal(resumed.residual(), job.residual())
+
+
+@case
+def the_ranks_of_a_machine_sum_float16_without_an_overflow(device) -> None:
+    with first_rank_on_its_own_machine():
+        ddp = DistributedDataParallel(nn.Linear(4, 1, bias=False).to(device, torch.float16))
+        ddp.register_comm_hook(tw.GradientHookState(ddp, bits=8), tw.gradient_hook)
+        ddp(torch.full((4,), 60_000.0).to(ddp.module.weight)).backward()
+    assert apart(flat([ddp.module.weight.grad]), torch.full((4,), 60_000.0)) < 0.01
+
+
+@case
+def a_bucket_that_is_too_large_is_sent_in_parts(device) -> None:
+    with mock.patch.object(hook, "MAX_BUCKET", 5000):
+        for bits in (4, 0.5):
+            check_nothing_is_lost(Job(device, bits, wide=True, bucket_cap_mb=25), device, steps=6)
+
+
+@case
+def with_adam_the_hook_takes_the_scale_that_adds_less_variance(device) -> None:
+    gradient = torch.randn(4096, generator=torch.Generator().manual_seed(dist.get_rank()))
+    norms = []
+    for kind in torch.optim.Adam, torch.optim.SGD:
+        ddp = DistributedDataParallel(nn.Linear(4096, 1, bias=False).to(device))
+        state = tw.GradientHookState(ddp, bits=2, optimizer=kind(ddp.parameters(), lr=0.1))
+        ddp.register_comm_hook(state, tw.gradient_hook)
+        ddp(gradient.to(device)).backward()
+        norms.append(ddp.module.weight.grad.norm().item())
+    assert norms[0] < 0.9 * norms[1]
 
 
 def main(folder: Path, kind: str) -> None:

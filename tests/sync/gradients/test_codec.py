@@ -1,220 +1,200 @@
-"""What the gradient codec promises its callers."""
+"""What the dense widths of the gradient codec promise."""
 
 from __future__ import annotations
 
-import io
+import gc
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from tests.kernels.kernel_cases import same
-from thinwire.base.host import CPU
-from thinwire.errors import ConfigError, FrameError
-from thinwire.sync.gradients.codec import BITS, GradientCodec, encoded_bytes
+from tests.sync.in_memory import Exchange, residual_of
+from thinwire.errors import FrameError
+from thinwire.kernels.gradient_format import BITS
+from thinwire.sync.common.memory import MeanPlacement
+from thinwire.sync.gradients.widths import WIDTHS, gradient_bytes
+from thinwire.sync.reducer.bodies import Body
+from thinwire.sync.reducer.mean import GradientMean
 
-N = 1000
-ERRORS = {16: 4e-5, 8: 0.011, 4: 0.15, 2: 0.45}
+SHAPE = 64, 256
+ERRORS = {16: 4e-5, 8: 0.011, 4: 0.12, 3: 0.24, 2: 0.48}
 """The most error of a step with normal numbers, relative to their norm."""
 every_width = pytest.mark.parametrize("bits", BITS)
 
 
-def normal(seed: int, n: int = N) -> Tensor:
-    return torch.randn(n, generator=torch.Generator().manual_seed(seed))
+def normal(seed: int, shape: tuple[int, ...] = SHAPE) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-def step(codec: GradientCodec, gradient: Tensor, bits: int) -> Tensor:
-    """Returns what a worker that is alone applies."""
-    buffer = gradient.clone()
-    codec.apply(buffer, [codec.encode(buffer, bits)], bits, 0)
-    return buffer
+def new_means(N: int = 2, shape: tuple[int, ...] = SHAPE) -> list[GradientMean]:
+    return [GradientMean([torch.zeros(shape)]) for _ in range(N)]
 
 
-def error(codec: GradientCodec, gradient: Tensor, bits: int, part: slice = slice(None)) -> float:
-    """Takes a step without the earlier steps' residual, and returns its relative error."""
-    codec.residual.zero_()
-    return float((step(codec, gradient, bits) - gradient)[part].norm() / gradient[part].norm())
+def step(means: list[GradientMean], gradients: list[Tensor], bits: float) -> Tensor:
+    for mean, gradient in zip(means, gradients, strict=True):
+        mean.params[0].grad = gradient.clone()
+    Exchange(means, bits, range(len(means)) if len(means) > 2 else ()).run()
+    return means[0].params[0].grad
 
 
-def used_codec() -> GradientCodec:
-    codec = GradientCodec(N, CPU)
-    for seed in range(3):
-        step(codec, normal(seed), 4)
-    return codec
+def decoded(gradient: Tensor, bits: int) -> Tensor:
+    """Returns what two new members apply if both have this gradient."""
+    return step(new_means(2, gradient.shape), [gradient] * 2, bits)
 
 
-def state_of(codec: GradientCodec) -> Tensor:
-    return torch.cat([codec.residual, codec.sizes])
+def error(found: Tensor, exact: Tensor) -> float:
+    return float((found.double() - exact).norm() / exact.double().norm())
 
 
 @every_width
-@pytest.mark.parametrize("n", [1, 127, 128, 129, 5000])
-def test_a_body_has_the_announced_size_and_passes_the_check(n: int, bits: int) -> None:
-    codec = GradientCodec(n, CPU)
-    body = codec.encode(normal(0, n), bits)
-    assert len(body) == encoded_bytes(n, bits) == -(-n // 128) * (16 * bits + 4)
-    codec.check(body, bits)
+@pytest.mark.parametrize("shape", [(1,), (127,), (129,), (5000,), (77, 96), (300, 65)], ids=str)
+def test_a_body_has_the_announced_size_and_passes_the_check(shape, bits: int) -> None:
+    (mean,) = new_means(1, shape)
+    mean.params[0].grad = normal(0, shape)
+    body = mean.encode(0, bits, 1.0).on_host()
+    n = mean.params[0].numel()
+    assert body.data.size == gradient_bytes(n, bits) == -(-n // 128) * (16 * bits + 4)
+    body.check()
 
 
 @every_width
 @pytest.mark.parametrize("unit", [1e-15, 1.0, 1e20])
-def test_every_step_is_accurate_from_the_first_in_any_unit(bits: int, unit: float) -> None:
-    codec = GradientCodec(N, CPU)
-    for seed in range(10):
-        # The sizes have another unit than u, as with a factor of tokens.
-        gradient = normal(seed)
-        buffer = gradient.clone()
-        codec.residual.zero_()
-        codec.apply(buffer, [codec.encode(buffer, bits, unit)], bits, 0, 1 / unit)
-        assert (buffer - gradient).norm() < ERRORS[bits] * gradient.norm()
-
-
-def test_workers_agree_and_lose_nothing_while_the_bits_change() -> None:
-    codecs = [GradientCodec(N, CPU) for _ in range(3)]
-    missing = torch.zeros(N)
-    for number, bits in enumerate(BITS * 3):
-        buffers = [normal(3 * number + rank) for rank in range(3)]
-        missing += 7 * sum(buffers)
-        pairs = list(zip(codecs, buffers, strict=True))
-        bodies = [codec.encode(buffer, bits, 7) for codec, buffer in pairs]
-        for rank, (codec, buffer) in enumerate(pairs):
-            codec.apply(buffer, bodies, bits, rank, 1 / 21)
-            same(buffer, buffers[0])
-            same(codec.sizes, codecs[0].sizes)
-        missing -= 21 * buffers[0]
-    torch.testing.assert_close(sum(codec.residual for codec in codecs), missing, atol=1e-4, rtol=0)
-
-
-def test_a_newcomer_with_the_sizes_follows_and_keeps_its_residual() -> None:
-    old, new = used_codec(), GradientCodec(N, CPU)
-    new.sizes.copy_(old.sizes)
-    new.residual.fill_(3)
-    buffer, garbage = normal(9), torch.full((N,), torch.nan)
-    body = old.encode(buffer, 4)
-    old.apply(buffer, [body], 4, 0)
-    new.apply(garbage, [body], 4, None)
-    same(garbage, buffer)
-    same(new.sizes, old.sizes)
-    assert (new.residual == 3).all()
+def test_the_first_step_is_accurate_in_any_unit(bits: int, unit: float) -> None:
+    assert error(decoded(unit * normal(0), bits), unit * normal(0)) < ERRORS[bits]
 
 
 @every_width
-def test_zeros_decode_to_zeros(bits: int) -> None:
-    codec = used_codec()
+def test_small_rows_and_columns_are_nearly_as_accurate_as_large_ones(bits: int) -> None:
+    rows, columns = (3 * normal(1, (64, 1))).exp(), 10 ** (2 * normal(2, (256,)).sigmoid())
+    found = decoded(normal(0) * rows * columns, bits)
+    assert error(found / rows / columns, normal(0)) < 1.2 * ERRORS[bits]
+
+
+@every_width
+def test_the_short_rows_of_a_thin_matrix_have_their_own_scales(bits: int) -> None:
+    rows = 10 ** (2 * normal(1, (512, 1)).sigmoid())
+    found = decoded(normal(0, (512, 32)) * rows, bits)
+    assert error(found / rows, normal(0, (512, 32))) < 1.2 * ERRORS[bits]
+
+
+@every_width
+def test_rounding_does_not_shrink_a_gradient(bits: int) -> None:
+    gradient = normal(0)
+    assert (decoded(gradient, bits) * gradient).sum() / gradient.square().sum() > 0.99
+
+
+@pytest.mark.parametrize("bits", [4, 3, 2])
+def test_for_adam_rounding_adds_little_variance_to_a_noisy_gradient(bits: int) -> None:
+    params = [[torch.zeros(SHAPE)] for _ in range(2)]
+    optimizers = [torch.optim.AdamW(each) for each in params]
+    placement = MeanPlacement("auto", lambda _: [], lambda number: [optimizers[number]])
+    means = [placement.new_mean(params[number], 0, True) for number in range(2)]
+    variances = [step(means, [normal(seed)] * 2, bits).var() for seed in range(12)]
+    assert sum(variances[4:]) / 8 == pytest.approx(1, abs=ERRORS[bits] ** 2 / 4)
+
+
+@every_width
+def test_sgd_with_momentum_converges_at_a_high_rate(bits: int) -> None:
+    # With a least-squares scale, 2 bits fail at this rate.
+    curvatures = torch.linspace(0.05, 1, 64)[:, None]
+    weights, velocity, means = normal(0), 0, new_means()
+    for _ in range(150):
+        velocity = 0.9 * velocity + step(means, [curvatures * weights] * 2, bits)
+        weights -= 0.3 * velocity
+    assert weights.norm() < 0.05 * normal(0).norm()
+
+
+@every_width
+@pytest.mark.parametrize("N", [2, 3])
+def test_elements_that_are_zero_on_all_members_stay_zero_despite_a_residual(N, bits) -> None:
+    means = new_means(N)
+    step(means, [normal(seed) for seed in range(N)], 2)
     is_kept = normal(99) > -1
-    is_kept[300:600] = False
-    codec.residual *= is_kept
-    for seed in range(5):
-        assert not step(codec, normal(seed) * is_kept, bits)[~is_kept].any()
+    is_kept[20:40] = False
+    for first in range(5):
+        found = step(means, [normal(first + seed) * is_kept for seed in range(N)], bits)
+        assert not found[~is_kept].any()
+    assert residual_of(means[0]).view(SHAPE)[~is_kept].any()
 
 
 @every_width
-def test_the_residual_stays_bounded_under_heavy_tails(bits: int) -> None:
-    codec = GradientCodec(N, CPU)
-    gradients = [normal(seed) ** 3 * (2 * normal(0)).exp() for seed in range(200)]
+def test_a_tiny_element_gets_no_noise_from_its_large_neighbours(bits: int) -> None:
+    is_tiny = normal(1) > 1
+    found = decoded(normal(0) * torch.where(is_tiny, 1e-9, 1), bits)
+    assert found[is_tiny].abs().max() < 1e-8
+
+
+@every_width
+@pytest.mark.parametrize("kind", ["heavy tails", "one outlier over a plateau"])
+def test_the_residual_stays_bounded(bits: int, kind: str) -> None:
+    means = new_means()
+    if kind == "heavy tails":
+        gradients = [normal(seed) ** 3 * (2 * normal(0)).exp() for seed in range(100)]
+    else:
+        plateau = 0.2 + 0.8 * (normal(0) > 2.4)
+        gradients = [plateau] * 100
+    limit = max(each.norm() for each in gradients[:20]) * (1 if kind == "heavy tails" else 2)
     for gradient in gradients:
-        step(codec, gradient, bits)
-        assert codec.residual.norm() < max(each.norm() for each in gradients[:20])
-
-
-@pytest.mark.parametrize("bits", [16, 8, 4])
-def test_a_small_tensor_is_soon_as_accurate_as_its_large_neighbour(bits: int) -> None:
-    codec = GradientCodec(128, CPU)
-    units = torch.cat([torch.ones(64), torch.full((64,), 1e-6)])
-    errors = [error(codec, normal(seed, 128) * units, bits, slice(64, None)) for seed in range(8)]
-    assert max(errors[4:]) < 2 * ERRORS[bits]
+        step(means, [gradient] * 2, bits)
+        assert residual_of(means[0]).norm() < limit
 
 
 @every_width
-def test_an_entry_without_a_size_gets_through_and_spares_its_neighbours(bits: int) -> None:
-    codec = GradientCodec(128, CPU)
-    codec.sizes[1:] = 1
-    gradient = normal(0, 128)
-    gradient[0] = 1e6
-    found = step(codec, gradient, bits)
-    assert abs(found[0] / 1e6 - 1) < ERRORS[bits]
-    assert (found - gradient)[1:].norm() < ERRORS[bits] * gradient[1:].norm()
-
-
-def test_sizes_make_the_small_entries_more_accurate() -> None:
-    codec = GradientCodec(N, CPU)
-    units = torch.tensor([1.0, 0.03]).repeat(N // 2)
-    errors = [error(codec, normal(seed) * units, 4, slice(1, None, 2)) for seed in range(50)]
-    assert errors[0] > 0.8
-    assert errors[-1] < errors[0] / 3
-
-
-@every_width
-def test_a_gradient_that_stops_leaves_no_subnormal_number(bits: int) -> None:
-    codec = GradientCodec(N, CPU)
-    step(codec, normal(0) * 1e-21, bits)
-    for _ in range(300):
-        step(codec, torch.full((N,), 1e-42), bits)
-        magnitudes = state_of(codec).abs()
+def test_a_tiny_gradient_leaves_no_subnormal_number(bits: int) -> None:
+    means = new_means()
+    for size in (1e-21, 1e-24, 1e-42):
+        found = step(means, [normal(0) * size] * 2, bits)
+        magnitudes = torch.cat([found.ravel(), residual_of(means[0])]).abs()
         assert not ((magnitudes > 0) & (magnitudes < torch.finfo().tiny)).any()
-    assert not state_of(codec).any()
 
 
 @every_width
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf, 3e38])
-def test_an_overflow_gives_no_body_and_changes_nothing(bits: int, value: float) -> None:
-    codec = used_codec()
-    before = state_of(codec)
+def test_an_overflow_gives_nan_and_changes_no_residual(bits: int, value: float) -> None:
+    means = new_means()
+    step(means, [normal(0), normal(1)], 4)
+    before = [*map(residual_of, means)]
     gradient = normal(0)
-    gradient[-1] = value
-    assert codec.encode(gradient, bits) is None
-    same(state_of(codec), before)
+    gradient[-1, -1] = value
+    assert step(means, [normal(2), gradient], bits).isnan().all()
+    assert all(map(torch.equal, map(residual_of, means), before))
 
 
-@pytest.mark.parametrize("scale", [torch.nan, torch.inf, -1.0, -0.0, 1e-35, 1e35])
-def test_an_invalid_scale_is_refused_at_any_address(scale: float) -> None:
-    codec = used_codec()
-    body = codec.encode(normal(0), 4)
-    body[-2:] = torch.tensor([scale]).bfloat16().view(torch.uint8)
-    for placed in (body, torch.cat([body[:1], body])[1:]):
-        with pytest.raises(FrameError, match=r"block 7 .* damaged"):
-            codec.check(placed, 4)
+@pytest.mark.parametrize("scale", [torch.nan, torch.inf, 1e-35, -1e-35, 1e35, -1e35])
+def test_an_invalid_scale_is_refused(scale: float) -> None:
+    (mean,) = new_means(1)
+    mean.params[0].grad = normal(0)
+    body = mean.encode(0, 4, 1.0).tensor
+    body[-4:-2] = torch.tensor([scale]).bfloat16().view(torch.uint8)
+    with pytest.raises(FrameError, match="damaged"):
+        Body(body.numpy(), 4).check()
 
 
-def test_a_body_of_another_size_is_refused_before_anything_changes() -> None:
-    codec = used_codec()
-    before = state_of(codec)
-    body = codec.encode(normal(0), 4)
-    for wrong in (body[:-1], body[:0], body.char(), codec.encode(normal(0), 8)):
-        with pytest.raises(FrameError, match="1000 elements of 4 bits take 544"):
-            codec.check(wrong, 4)
-        with pytest.raises(FrameError):
-            codec.apply(normal(0), [body, wrong], 4, 0)
-    same(state_of(codec), before)
+def bytes_held_by(root: object) -> int:
+    """Returns the bytes of all storages that can be reached from an object's attributes."""
+    seen, storages, waiting = set(), {}, [root]
+    while waiting:
+        value = waiting.pop()
+        if (
+            id(value) in seen
+            or isinstance(value, type | nn.Parameter)
+            or hasattr(value, "__globals__")
+        ):
+            continue
+        seen.add(id(value))
+        if isinstance(value, Tensor):
+            storages[value.untyped_storage().data_ptr()] = value.untyped_storage().nbytes()
+        else:
+            waiting += gc.get_referents(value)
+    return sum(storages.values())
 
 
-@pytest.mark.parametrize(
-    ("call", "message"),
-    [
-        (lambda codec: GradientCodec(0, CPU), "entries is 0"),
-        (lambda codec: codec.encode(normal(0), 3), "bits is 3; choose one of 16, 8, 4, 2"),
-        (lambda codec: codec.encode(normal(0), 4.0), "bits is 4.0"),
-        (lambda codec: codec.encode(normal(0), 4, torch.nan), "factor is nan"),
-        (lambda codec: codec.encode(normal(0).half(), 4), r"is \(1000,\) torch.float16; copy"),
-        (lambda codec: codec.encode(normal(0, 2 * N)[::2], 4), "with gaps"),
-        (lambda codec: codec.encode(normal(0).to("meta"), 4), "on meta; move it to cpu"),
-        (lambda codec: codec.apply(normal(0), [], 4, None), "bodies is empty"),
-        (lambda codec: codec.apply(normal(0), [torch.zeros(544).byte()], 4, 1), "local_index is 1"),
-        (lambda codec: codec.load_state_dict({"residual": normal(0)}), "'sizes' is missing"),
-        (
-            lambda codec: codec.load_state_dict(dict.fromkeys(codec.state_dict(), normal(0))),
-            "damaged",
-        ),
-    ],
-)
-def test_a_wrong_argument_is_named(call, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
-        call(GradientCodec(N, CPU))
-
-
-def test_a_loaded_codec_continues_bit_for_bit() -> None:
-    old, new, file = used_codec(), GradientCodec(N, CPU), io.BytesIO()
-    torch.save(old.state_dict(), file)
-    file.seek(0)
-    new.load_state_dict(torch.load(file, weights_only=True))
-    same(step(new, normal(9), 4), step(old, normal(9), 4))
+@pytest.mark.parametrize("bits", WIDTHS)
+@pytest.mark.parametrize("N", [2, 3])
+def test_a_mean_keeps_little_more_than_two_bytes_per_parameter(N: int, bits: float) -> None:
+    models = [nn.Sequential(nn.Linear(256, 512), nn.Linear(512, 256)) for _ in range(N)]
+    means = [GradientMean(list(model.parameters())) for model in models]
+    for model in models:
+        model(normal(0)).square().sum().backward()
+    Exchange(means, bits, range(N) if N > 2 else ()).run()
+    assert 2 <= bytes_held_by(means[0]) / sum(means[0].entries) < 2.1

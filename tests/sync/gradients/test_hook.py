@@ -54,10 +54,11 @@ def skipping() -> nn.Module:
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"bits": 3}, "bits is 3; choose one of 16, 8, 4, 2, 1, 0.5, 0.25"),
+        ({"bits": 5}, "bits is 5; choose one of 16, 8, 4, 3, 2, 1, 0.5, 0.25"),
         ({"model": None}, "model is a NoneType; give the DDP model"),
         ({"process_group": 4}, "process_group is 4; .* bits by name"),
         ({"scaler": 1024.0}, "scaler is 1024.0; give a torch.amp.GradScaler"),
+        ({"optimizer": "adam"}, "optimizer is 'adam'; give a torch.optim.Optimizer"),
         ({"model": skipping()}, "skip_all_reduce_unused_params=False"),
         ({"model": nn.Linear(1, 1, dtype=torch.complex64)}, "complex parameters"),
     ],

@@ -5,11 +5,11 @@ import math
 import pytest
 import torch
 
-from tests.sync.in_memory import Exchange
+from tests.sync.in_memory import Exchange, assert_is_held, gradients_of, residual_of, state_of
 from thinwire.base import host
 from thinwire.errors import FrameError
 from thinwire.sync.costs.choice import gradients_on_link
-from thinwire.sync.gradients.codec import encoded_bytes
+from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     GradientInfo,
@@ -43,7 +43,7 @@ def averaged(means, owners, divisors=(1, 1, 1), whole=-1) -> float:
 
 
 def is_untouched(means) -> bool:
-    return not any(mean.codec.residual.any() or mean.codec.sizes.any() for mean in means)
+    return not any(residual_of(mean).any() for mean in means)
 
 
 @ROUTES
@@ -72,29 +72,28 @@ def test_a_sum_that_overflows_skips_the_step() -> None:
     assert is_untouched(means)
 
 
-@pytest.mark.parametrize("bits", [2, 4])
+@pytest.mark.parametrize("bits", [2, 3, 4])
 def test_the_residuals_hold_both_roundings_while_owners_and_shares_change(bits) -> None:
     draw = torch.Generator().manual_seed(0)
-    means = [part(0.0, 2000) for _ in range(4)]
-    lacking = torch.zeros(2000)
+    means = [part(0.0, 20_000) for _ in range(4)]
+    lacking = torch.zeros(20_000)
     for step in range(12):
         divisors = [float(machine != step % 5) for machine in range(4)]
         for mean, divisor in zip(means, divisors, strict=True):
-            mean.params[0].grad = torch.randn(2000, generator=draw)
+            mean.params[0].grad = torch.randn(20_000, generator=draw)
             lacking += divisor * mean.params[0].grad
         Exchange(means, bits, range(step % 3, 4)).run([GradientInfo(divisor=n) for n in divisors])
         lacking -= sum(divisors) * means[0].params[0].grad
-        assert all(each.flat.equal(means[0].flat) for each in means)
-        assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
+        assert all(gradients_of(each).equal(gradients_of(means[0])) for each in means)
     assert lacking.abs().max() > 0.1
-    assert (sum(each.codec.residual[128:2128] for each in means) - lacking).abs().max() < 1e-4
+    assert_is_held(sum(each.residuals[0].float() for each in means), lacking, roundings=12)
 
 
 @pytest.mark.parametrize(("N", "owners"), [(2, 0), (4, 1), (4, 3), (8, 8), (16, 16)])
 def test_the_busiest_link_carries_what_the_choice_of_bits_expects(N, owners) -> None:
     exchange = Exchange([part(1.0, 1 << 18) for _ in range(N)], 4, range(owners))
     exchange.run()
-    gradients = max(exchange.sent.values()) / encoded_bytes(1 << 18, 4)
+    gradients = max(exchange.sent.values()) / gradient_bytes(1 << 18, 4)
     assert gradients == pytest.approx(gradients_on_link(N, owners), rel=0.02)
 
 
@@ -148,12 +147,12 @@ def test_a_large_gradient_with_many_zeros_travels_without_them() -> None:
         mean.params[0].grad[1 << 19 :] = 0
     exchange = Exchange(means, 4)
     exchange.run()
-    assert exchange.sent[0] < 0.55 * encoded_bytes(1 << 20, 4)
+    assert exchange.sent[0] < 0.55 * gradient_bytes(1 << 20, 4)
     assert means[0].params[0].grad.mean() == pytest.approx(0.5, abs=0.05)
 
 
 def test_blocks_of_zeros_cost_only_their_scales() -> None:
-    assert len(part(1.0).encode(0, 16, 1.0).on_host().packed()) == encoded_bytes(200, 16) + 4
+    assert len(part(1.0).encode(0, 16, 1.0).on_host().packed()) == gradient_bytes(200, 16) + 4
 
 
 @ROUTES
@@ -173,7 +172,7 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners, changed) ->
         for layer in changed:
             models[1][layer].weight.grad.data.mul_(2)
         assert exchange.run()[1].header.gradient.changed == tuple(changed if overlaps else [])
-        return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)])
+        return state_of(means)
 
     assert reduced(True).equal(reduced(False))
 
@@ -224,7 +223,7 @@ def test_hooks_thin_out_and_a_changed_order_of_gradients_changes_no_bit() -> Non
                 model(torch.randn(5, 20), order).square().sum().backward()
             hooks.append(sum(bool(p._post_accumulate_grad_hooks) for p in models[0].parameters()))
             exchange.run()
-        return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)]), hooks
+        return state_of(means), hooks
 
     state, hooks = reduced(overlaps=True)
     assert (hooks[0], hooks[4], hooks[-1]) == (32, 8, 32)
@@ -241,3 +240,57 @@ def test_a_body_is_read_only_once_its_device_has_copied_it(owners, monkeypatch) 
     # Bodies of zeros are made on the host.
     monkeypatch.setattr(host, "begin_to_cpu", lambda d: (slow_copy if d.any() else begin_to_cpu)(d))
     assert averaged([part(1.0), part(9.0), part(5.0)], owners) == pytest.approx(5.0, rel=1e-3)
+
+
+@ROUTES
+@pytest.mark.parametrize("bits", [4, 0.5])
+def test_an_attempt_changes_nothing_until_its_last_message_has_arrived(owners, bits) -> None:
+    means = [GradientMean([torch.zeros(200, 128)]) for _ in range(3)]
+    for mean in means:
+        mean.params[0].grad = torch.randn(200, 128)
+    Exchange(means, bits, owners).run()
+    before = state_of(means)
+    frame = StepFrame(StepHeader(GradientInfo(divisor=1.0)))
+    *survivors, dying = Exchange(means, bits, owners).reductions
+    dying.send_bucket(0, Contribution(1.0))
+    attempts = [reduction.run(frame, Contribution(1.0)) for reduction in survivors]
+    for attempt in attempts * 3:
+        dying.advance()
+        assert 2 in next(attempt)
+    assert state_of(means).equal(before)
+
+
+@ROUTES
+def test_the_mean_carries_each_members_own_loss_scale(owners) -> None:
+    scales = 1.0, 1024.0, 0.5
+    means = [part(value * scale) for value, scale in zip((1, 9, 5), scales, strict=True)]
+    Exchange(means, 4, owners).run(loss_scales=scales)
+    unscaled = [gradients_of(mean) / scale for mean, scale in zip(means, scales, strict=True)]
+    assert all(each.equal(unscaled[0]) for each in unscaled)
+    assert unscaled[0][0] == pytest.approx(5.0, rel=0.01)
+    assert all(residual_of(mean).abs().max() < 0.1 for mean in means)
+
+
+@ROUTES
+@pytest.mark.parametrize("most", [1 << 20, 5000])
+@pytest.mark.parametrize("kind", ["channels last", "float64", "shared memory"])
+def test_an_unusual_gradient_gives_the_bits_of_a_plain_one(owners, most, kind) -> None:
+    def reduced(is_unusual):
+        torch.manual_seed(0)
+        means = []
+        for _ in range(3):
+            gradient = torch.randn(32, 64, 3, 3)
+            if is_unusual and kind == "channels last":
+                gradient = gradient.contiguous(memory_format=torch.channels_last)
+            if is_unusual and kind == "float64":
+                gradient = gradient.double()
+            params = [torch.zeros_like(gradient) for _ in "ab"]
+            params[0].grad = gradient
+            params[1].grad = (
+                gradient if is_unusual and kind == "shared memory" else gradient.clone()
+            )
+            means.append(GradientMean(params, most=most))
+        Exchange(means, 4, owners).run()
+        return state_of(means).float()
+
+    assert reduced(True).equal(reduced(False))

@@ -10,15 +10,15 @@ WEIGHT = torch.randn(40, 30, generator=torch.Generator().manual_seed(0))
 MASK = torch.full((4, 4), -torch.inf).triu(1)
 
 
-def check(weight=WEIGHT, sizes=WEIGHT, buffer=MASK):
-    return make_drift_check(1, 0, [weight, torch.empty(0)], [buffer, torch.arange(3)], sizes)
+def check(weight=WEIGHT, buffer=MASK):
+    return make_drift_check(1, 0, [weight, torch.empty(0)], [buffer, torch.arange(3)])
 
 
 def test_a_bit_up_does_not_hide_a_bit_down() -> None:
     other = WEIGHT.clone()
     other.view(torch.int32)[0, :2] += torch.tensor([1, -1])
     assert checksum_of_tensors([other]) != checksum_of_tensors([WEIGHT])
-    assert list(drift_in({0: check(), 1: check(sizes=other)}).broken) == [1]
+    assert list(drift_in({0: check(), 1: check(other)}).differing) == [1]
 
 
 def test_other_weights_and_buffers_have_a_distance() -> None:

@@ -23,7 +23,7 @@ from thinwire.cli.place import may_be_host, place_of
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import SCHEME, Address
 
-WIDTHS = (16, 8, 4, 2, 1, 0.5, 0.25)
+WIDTHS = (16, 8, 4, 3, 2, 1, 0.5, 0.25)
 """The values of `--min-bits`. Importing them from sync/gradients would import torch."""
 MAX_ELASTIC_MACHINES = 16
 """The maximum number of machines at a time in a run without `--machine` or `--machines`."""

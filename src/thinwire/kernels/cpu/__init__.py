@@ -43,7 +43,7 @@ from thinwire.kernels.cpu.codes import (
     padded_words,
     unpack,
 )
-from thinwire.kernels.cpu.gradients import apply_gradients, encode_gradient
+from thinwire.kernels.cpu.gradients import apply_gradients, encode_gradient, gather_gradient
 from thinwire.kernels.cpu.index_decode import ROW, decode_index, note_rows, read_side_by_side
 from thinwire.kernels.cpu.index_encode import encode_index, sum_ahead
 from thinwire.kernels.cpu.masks import keep_largest
@@ -68,6 +68,8 @@ from thinwire.kernels.cpu.vectors import (
     norms,
     words,
 )
+from thinwire.kernels.gradient_format import sections_of
+from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient, Segment, Tiling
 
 _KEY = (1, 2)
 
@@ -214,9 +216,10 @@ def _call_half() -> None:
     # Some kernels run only for long vectors.
     long = host.ints([0, 8192])
     hadamard(host.zeros(8192), long, long, _KEY, False)
-    gradient = v.clone(), host.zeros(3), host.zeros(3)
-    body = encode_gradient(*gradient, 4, 1.0)
-    apply_gradients(gradient, [body], 4, 0, 1.0, host.zeros(1).bool())
+    gradient = PendingGradient(Tiling.of([3], [Segment(0, 0, 3)]), [v.clone()], [None])
+    gather_gradient(gradient)
+    body = sections_of(encode_gradient(gradient, 4), 4)
+    apply_gradients(gradient, body, [body], 4, MeanScaling(1.0))
 
 
 def _call_others() -> None:

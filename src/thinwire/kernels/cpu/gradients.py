@@ -1,12 +1,12 @@
-"""The gradient codec in Numba: one pass over the vectors, block by block.
+"""The gradient codec in Numba: one pass over memory to encode, and one to apply.
 
-With AVX2 a block would fill all registers. So loops take a part of it at a time, and keep what a
-later loop needs in the L1 cache.
+A register holds a whole block, and a tile stays in the L1 cache while it is encoded. Tensors and
+bodies are passed as addresses, so one call serves any number of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -20,396 +20,576 @@ from thinwire.kernels.cpu.simd import (
     full,
     halves,
     if_below,
+    joined,
     load,
+    load_at,
     max_of,
-    min_of,
     quotient,
-    recast,
     store,
+    store_at,
     sum_of,
     view,
 )
 from thinwire.kernels.cpu.support import (
     Array,
     Number,
-    array,
-    carray,
-    inlined,
     kernel,
-    parallel_for,
-    pointer,
-    prefetch,
+    merged,
+    parallel_for_pieces,
+    prefetch_for_later,
 )
 from thinwire.kernels.gradient_format import (
     BLOCK,
-    FAR,
-    FIRST_WEIGHT,
-    HIGHEST_SPLIT,
+    EXPONENT,
+    FINE,
+    FLOAT_BITS,
     HUGE,
-    KNEE,
-    LARGE_LEVEL,
-    NEAR,
+    MAX_FITTED_BITS,
+    MAX_WEIGHT_CODE,
+    MOST_SCALE,
+    OCTAVE,
     ONE,
     OVERFLOW,
-    RATE,
+    QUARTER_SHIFT,
     SCALE_BYTES,
-    SPLIT,
-    SPLIT_WITH_ZEROS,
+    SCALE_MAGNITUDE,
+    SUM_OCTAVES,
+    TILE_BLOCKS,
     TINY,
-    Vectors,
+    WEIGHT_SHIFT,
+    Sections,
+)
+from thinwire.kernels.gradient_tiles import (
+    BLOCKS,
+    FIRST,
+    SHIFT,
+    START,
+    STRIDE,
+    TENSOR,
+    MeanScaling,
+    PendingGradient,
+    check_arguments,
+    with_sent,
 )
 
 _MAGNITUDE = conventions.MAGNITUDE
 _ROUNDER = np.float32(1.5 * 2**23)
 """Adding this constant rounds to the nearest integer, which is then in the sum's lowest bits."""
 _ROUNDER_BITS = int(_ROUNDER.view(np.int32))
-_PART = 16
-"""The number of elements that a loop processes at a time."""
-_PART_BYTES = 2 * _PART
 _HALF = BLOCK // 2
 _QUARTER = BLOCK // 4
-_TILE = 8 * BLOCK
-"""The elements that each encoder loop processes in a row, so none waits for a block's scales."""
-_AHEAD = 4 * _TILE
-"""The prefetch distance in bytes: the CPU prefetches by itself only while a loop is reading."""
-_LEAST, _LARGEST, _MAJOR, _MINOR = range(4)
-"""The columns of a block's row in `notes`: the two sizes from `_classes`, and for each class its
-largest element, which is later replaced by the class's scale word."""
+_EIGHTH = BLOCK // 8
+_LINE = 64
+_GRADIENT, _ITEM_BYTES, _RESIDUAL, _LENGTH, _SKIP = range(5)
+"""The rows of `places`, which has a column for each tensor. An address of 0 stands for zeros."""
+_CODES, _SCALES = range(2)
+"""The columns of an array of bodies, which holds the addresses of their sections."""
 
 
-@inlined
+@merged
 def _as_float(word: Number) -> Number:
     return np.int32(word).view(np.float32)
 
 
-@inlined
+@merged
+def _zeros() -> Number:
+    return full(BLOCK, np.float32(0))
+
+
+@merged
 def _magnitudes(x: Number) -> Number:
     return view(x, np.int32) & _MAGNITUDE
 
 
-@inlined
+@merged
 def _flushed(x: Number) -> Number:
-    return if_below(_magnitudes(x), TINY, view(view(x, np.int32) & 0, np.float32), x)
+    return if_below(_magnitudes(x), TINY, _zeros(), x)
 
 
-@inlined
-def _larger(a: Number, b: Number) -> Number:
-    return if_below(a, b, b, a)
-
-
-@inlined
+@merged
 def _between(x: Number, lower: Number, upper: Number) -> Number:
-    return _larger(if_below(x, upper, x, upper), full(_PART, lower))
+    below = if_below(x, upper, x, upper)
+    return if_below(full(BLOCK, lower), below, below, lower)
 
 
-@inlined
-def _classes(keys: Number) -> tuple[Number, Number]:
-    """Returns the smallest size of a block's major class, and the largest size, as float32 bits."""
-    largest = max_of(keys)
-    is_close = largest - min_of(keys) < FAR
-    return largest - (NEAR if is_close else FAR) + 1, largest
+@merged
+def _rounded(x: Number) -> Number:
+    return view(x + _ROUNDER, np.int32) - _ROUNDER_BITS
 
 
-@inlined
-def _by_class(keys: Number, least: Number, major: Number, minor: Number) -> Number:
-    """Returns `minor` for each element whose key is below `least`, and `major` for the others."""
-    return if_below(keys, least, (keys & 0) + minor, major)
+@merged
+def _copy_bytes(target: Number, source: Number, size: Number) -> None:
+    for at in range(size):
+        store_at(target + at, load_at(source + at, np.uint8, 1))
 
 
-@inlined
-def _weights(keys: Number, largest: Number) -> Number:
-    """Returns ONE - (min(largest - keys, FAR) >> 1) as floats, in fewer operations."""
-    kept = _larger(keys, full(_PART, np.int32(largest - FAR)))
-    return view((kept + (2 * ONE + 1 - largest)) >> 1, np.float32)
+@merged
+def _read(address: Number, item_bytes: Number, at: Number, length: Number, spare: Number) -> Number:
+    """Returns a block of a float32 or bfloat16 tensor. `spare` has room for a copy of the last."""
+    if address == 0:
+        return _zeros()
+    source = address + item_bytes * at
+    if length - at < BLOCK:
+        store_at(spare, _zeros())
+        _copy_bytes(spare, source, item_bytes * (length - at))
+        source = spare
+    if item_bytes == 4:
+        return load_at(source, np.float32, BLOCK)
+    return view(astype(load_at(source, np.uint16, BLOCK), np.int32) << 16, np.float32)
 
 
-@inlined
-def _scale(largest: Number, per_level: Number) -> tuple[Number, Number]:
-    """Returns the scale of a class as a word, and the bits of its reciprocal, or 0 for none."""
-    exact = np.float32(_as_float(largest) * per_level)
-    word = (exact.view(np.int32) + 0xFFFF) >> 16
-    inverse = np.float32(np.float32(1) / _as_float(word << 16)).view(np.int32)
-    is_finite = largest < HUGE
-    return word if is_finite else OVERFLOW, inverse if is_finite and word else 0
-
-
-@inlined
-def _tally(magnitudes: Number) -> Number:
-    """Returns the magnitudes, with 2**23 added to all but zeros: one sum then also counts them."""
-    return if_below(magnitudes, 1, magnitudes, magnitudes + (1 << 23))
-
-
-@inlined
-def _mean(tally: Number) -> Number:
-    return np.float32(tally & (1 << 23) - 1) / np.float32(max(tally >> 23, 1))
-
-
-@inlined
-def _threshold(tally: Number, has_zeros: Number) -> Number:
-    """Returns the largest magnitude that takes the smaller level."""
-    split = np.float32(SPLIT_WITH_ZEROS) if has_zeros else np.float32(SPLIT)
-    return np.int32(min(_mean(tally) * split, np.float32(HIGHEST_SPLIT)))
-
-
-@inlined
-def _two_level_word(word: Number, tally: Number, of_large: Number, has_zeros: Number) -> Number:
-    large = _mean(of_large)
-    ratio = _mean(tally - of_large) / max(large, np.float32(1))
-    level = min(np.int32(ratio * np.float32(LARGE_LEVEL) + np.float32(0.5)), LARGE_LEVEL - 1)
-    unit = np.float32(large * _as_float(word << 16) * np.float32(1 / LARGE_LEVEL))
-    rounded = (unit.view(np.int32) + (1 << 19)) >> 20 << 4
-    return OVERFLOW if word == OVERFLOW else rounded | (0 if has_zeros else level)
-
-
-@kernel
-def _two_levels(codes: Array, keys: Array, notes: Array, blocks: Number) -> None:
-    """Turns a tile's 16-bit codes into 2-bit codes, and updates the scale words in `notes`."""
-    zeros = full(_PART, np.int32(0))
-    for block in range(blocks):
-        least = notes[block, _LEAST]
-        tallies = minor_tallies = minor_entries = zeros
-        for at in range(block * BLOCK, (block + 1) * BLOCK, _PART):
-            fine, key = load(codes, at, _PART), load(keys, at, _PART)
-            tally = _tally(_larger(fine, zeros - fine))
-            tallies = tallies + tally
-            minor_tallies = minor_tallies + if_below(key, least, tally, 0)
-            minor_entries = minor_entries + _by_class(key, least, 0, 1)
-        minor, minor_count = sum_of(minor_tallies), sum_of(minor_entries)
-        major = sum_of(tallies) - minor
-        minor_has_zeros = minor >> 23 < minor_count
-        major_has_zeros = major >> 23 < BLOCK - minor_count
-        minor_threshold = _threshold(minor, minor_has_zeros)
-        major_threshold = _threshold(major, major_has_zeros)
-        tallies = minor_tallies = zeros
-        for at in range(block * BLOCK, (block + 1) * BLOCK, _PART):
-            fine, key = load(codes, at, _PART), load(keys, at, _PART)
-            magnitudes = _larger(fine, zeros - fine)
-            threshold = _by_class(key, least, major_threshold, minor_threshold)
-            tally = if_below(threshold, magnitudes, magnitudes + (1 << 23), 0)
-            tallies = tallies + tally
-            minor_tallies = minor_tallies + if_below(key, least, tally, 0)
-            store(codes, at, tally >> 23 | fine >> 30 & 2)
-        minor_large = sum_of(minor_tallies)
-        major_large = sum_of(tallies) - minor_large
-        word = notes[block, _MAJOR]
-        notes[block, _MAJOR] = _two_level_word(word, major, major_large, major_has_zeros)
-        word = notes[block, _MINOR]
-        notes[block, _MINOR] = _two_level_word(word, minor, minor_large, minor_has_zeros)
-
-
-@kernel
-def _pack(codes: Array, entries: Number, bits: Number, body: Array, begin: Number) -> None:
-    if bits == 16:
-        for at in range(0, entries, _QUARTER):
-            wide = astype(load(codes, at, _QUARTER), np.uint16)
-            store(body, begin + 2 * at, recast(wide, np.uint8))
-    elif bits == 8:
-        for at in range(0, entries, _QUARTER):
-            store(body, begin + at, astype(load(codes, at, _QUARTER), np.uint8))
-    elif bits == 4:
-        for at in range(0, entries, BLOCK):
-            low, high = halves(load(codes, at, BLOCK))
-            store(body, begin + at // 2, astype(low & 15 | high << 4, np.uint8))
+@merged
+def _write(
+    address: Number, item_bytes: Number, at: Number, length: Number, spare: Number, x: Number
+) -> None:
+    is_last = length - at < BLOCK
+    target = spare if is_last else address + item_bytes * at
+    if item_bytes == 4:
+        store_at(target, x)
     else:
-        for at in range(0, entries, BLOCK):
-            low, high = halves(load(codes, at, BLOCK))
-            even, odd = halves(low | high << 4)
-            store(body, begin + at // 4, astype(even | odd << 2, np.uint8))
+        word = view(x, np.int32)
+        store_at(target, astype(word + 0x7FFF + (word >> 16 & 1) >> 16, np.uint16))
+    if is_last:
+        _copy_bytes(address + item_bytes * at, spare, item_bytes * (length - at))
+
+
+@merged
+def _prefetch(table: Array, tile: Number, block: Number, places: Array) -> None:
+    """Asks for a block of the next tile, since the CPU does not foresee the jumps between rows."""
+    if tile + 1 < len(table):
+        tensor = table[tile + 1, TENSOR]
+        at = table[tile + 1, START] + block * table[tile + 1, STRIDE]
+        gradient = places[_GRADIENT, tensor] + places[_ITEM_BYTES, tensor] * at
+        for line in range(0, 2 * BLOCK, _LINE):
+            prefetch_for_later(gradient + line)
+            prefetch_for_later(gradient + line + (places[_ITEM_BYTES, tensor] - 2) * BLOCK)
+            prefetch_for_later(places[_RESIDUAL, tensor] + 2 * at + line)
+
+
+@merged
+def _folded(codes: Number, bits: Number) -> Number:
+    low, high = halves(codes)
+    return low | high << bits
+
+
+@merged
+def _unfolded(packed: Number, bits: Number) -> Number:
+    return joined(packed & (1 << bits) - 1, packed >> bits)
+
+
+@merged
+def _pack(address: Number, codes: Number, bits: Number) -> None:
+    if bits == 16:
+        store_at(address, astype(codes, np.uint16))
+    elif bits == 8:
+        store_at(address, astype(codes, np.uint8))
+    elif bits == 4:
+        store_at(address, astype(_folded(codes, 4), np.uint8))
+    else:
+        store_at(address, astype(_folded(_folded(codes & 3, 4), 2), np.uint8))
+        if bits == 3:
+            third = _folded(_folded(_folded(codes >> 2, 4), 2), 1)
+            store_at(address + _QUARTER, astype(third, np.uint8))
+
+
+@merged
+def _unpack(address: Number, bits: Number) -> Number:
+    if bits == 16:
+        return astype(load_at(address, np.uint16, BLOCK), np.int32)
+    if bits == 8:
+        return astype(load_at(address, np.uint8, BLOCK), np.int32)
+    if bits == 4:
+        return _unfolded(astype(load_at(address, np.uint8, _HALF), np.int32), 4)
+    pairs = astype(load_at(address, np.uint8, _QUARTER), np.int32)
+    pairs = joined(pairs, pairs >> 2)
+    codes = joined(pairs, pairs >> 4) & 3
+    if bits == 3:
+        third = astype(load_at(address + _QUARTER, np.uint8, _EIGHTH), np.int32) << 2
+        two = joined(third, third >> 1)
+        four = joined(two, two >> 2)
+        codes = codes | joined(four, four >> 4) & 4
+    return codes
+
+
+@merged
+def _word_at(address: Number) -> Number:
+    return np.int32(sum_of(load_at(address, np.uint16, 1)))
+
+
+@merged
+def _weight(code: Number) -> Number:
+    return _as_float(ONE - (code << WEIGHT_SHIFT))
+
+
+@merged
+def _by_quarter(a: Number, b: Number, c: Number, d: Number) -> Number:
+    low = joined(full(_QUARTER, a), full(_QUARTER, b))
+    return joined(low, joined(full(_QUARTER, c), full(_QUARTER, d)))
+
+
+@merged
+def _column_weights(scales: Number, shift: Number, weights: Array) -> None:
+    """Fills in the weight of each lane, given the address of a tile's first scale."""
+    if shift == 0:
+        # Each block's four codes are spread over four bytes, and each byte then becomes a lane.
+        words = load_at(scales, np.int32, TILE_BLOCKS) >> 16
+        words = (words | words << 8) & 0x00FF00FF
+        store_at(weights.ctypes.data, (words | words << 4) & 0x0F0F0F0F)
+        codes = astype(load_at(weights.ctypes.data, np.uint8, BLOCK), np.int32)
+        store(weights, 0, view(full(BLOCK, np.int32(ONE)) - (codes << WEIGHT_SHIFT), np.float32))
+        return
+    for lane in range(BLOCK):
+        index = lane >> shift
+        word = _word_at(scales + SCALE_BYTES * (index >> 2) + 2)
+        weights[lane] = _weight(word >> 4 * (index & 3) & 15)
+
+
+@merged
+def _prepare(bodies: Array, first: Number, shift: Number, bits: Number, weights: Array) -> None:
+    """Fills a row of `weights` for each body, if the tile that begins at `first` shares them."""
+    if shift != QUARTER_SHIFT and bits != FLOAT_BITS:
+        for body in range(len(bodies)):
+            _column_weights(bodies[body, _SCALES] + SCALE_BYTES * first, shift, weights[body])
+
+
+@merged
+def _decode(
+    codes: Number, scales: Number, block: Number, shift: Number, weights: Number, bits: Number,
+    knee: Number,
+) -> Number:  # fmt: skip
+    """Decodes a block of a body. `weights` is the address of that body's row from `_prepare`."""
+    address = codes + block * bits * (BLOCK // 8)
+    word = _word_at(scales + SCALE_BYTES * block)
+    if word == 0:
+        return _zeros()
+    if bits == FLOAT_BITS:
+        return load_at(address, np.float32, BLOCK)
+    scale = _as_float(word << 16)
+    if shift == QUARTER_SHIFT:
+        word = _word_at(scales + SCALE_BYTES * block + 2)
+        low, high = _weight(word & 15), _weight(word >> 12)
+        lanes = _by_quarter(low, _weight(word >> 4 & 15), _weight(word >> 8 & 15), high)
+    else:
+        lanes = load_at(weights, np.float32, BLOCK)
+    levels = _unpack(address, bits) - (1 << bits - 1)
+    if bits in (3, 4):
+        levels = levels + levels - _between(levels, np.int32(-knee), np.int32(knee))
+    return astype(levels, np.float32) * (lanes * scale)
+
+
+@merged
+def _inside(x: Number, count: Number, spare: Number) -> Number:
+    """Returns a block with zeros from lane `count` on."""
+    store_at(spare, x)
+    for lane in range(count, BLOCK):
+        store_at(spare + 4 * lane, full(1, np.float32(0)))
+    return load_at(spare, np.float32, BLOCK)
+
+
+@merged
+def _fresh(
+    places: Array, tensor: Number, at: Number, factor: Number, addends: Array, block: Number,
+    shift: Number, weights: Number, bits: Number, knee: Number, spare: Number,
+) -> Number:  # fmt: skip
+    length = places[_LENGTH, tensor]
+    x = _read(places[_GRADIENT, tensor], places[_ITEM_BYTES, tensor], at, length, spare) * factor
+    for body in range(len(addends)):
+        codes, scales = addends[body, _CODES], addends[body, _SCALES]
+        x = x + _decode(codes, scales, block, shift, weights + 4 * BLOCK * body, bits, knee)
+    if length - at < BLOCK:
+        x = _inside(x, length - at, spare)
+    return _flushed(x)
+
+
+@merged
+def _code(top: Number, peak: Number) -> Number:
+    return min(top - peak + (1 << WEIGHT_SHIFT - 1) >> WEIGHT_SHIFT, MAX_WEIGHT_CODE)
+
+
+@merged
+def _weigh_quarters(u: Array, blocks: Number, carried: Array) -> None:
+    """Divides each quarter of each block by its weight, and fills in the codes of the weights."""
+    one = full(4, np.float32(1))
+    inverses = np.empty(4, np.float32)
+    for block in range(blocks):
+        x = load(u, BLOCK * block, BLOCK)
+        low, high = halves(_magnitudes(x))
+        first, second = halves(low)
+        third, fourth = halves(high)
+        a, b, c, d = max_of(first), max_of(second), max_of(third), max_of(fourth)
+        top = max(a, b, c, d)
+        word = _code(top, a) | _code(top, b) << 4 | _code(top, c) << 8 | _code(top, d) << 12
+        carried[block] = word
+        for quarter in range(4):
+            inverses[quarter] = _weight(word >> 4 * quarter & 15)
+        store(inverses, 0, quotient(one, load(inverses, 0, 4)))
+        store(u, BLOCK * block, x * _by_quarter(inverses[0], inverses[1], inverses[2], inverses[3]))
+
+
+@merged
+def _weigh_columns(
+    u: Array, blocks: Number, shift: Number, largest: Array, carried: Array, lanes: Array
+) -> None:
+    """Does the same for a tile whose blocks share the weights. `lanes` is scratch space."""
+    peaks = full(BLOCK, np.int32(0))
+    for block in range(blocks):
+        exponent = max(largest[block], TINY) & EXPONENT
+        unit = _as_float(2 * ONE - exponent + SUM_OCTAVES * OCTAVE)
+        whole = astype(
+            view(_magnitudes(load(u, BLOCK * block, BLOCK)), np.float32) * unit, np.int32
+        )
+        inverse = np.float32(1) / np.float32(sum_of(whole) + 1)
+        relative = view(astype(whole, np.float32) * inverse, np.int32)
+        peaks = if_below(peaks, relative, relative, peaks)
+    codes = full(BLOCK, max_of(peaks)) - peaks + (1 << WEIGHT_SHIFT - 1) >> WEIGHT_SHIFT
+    store(lanes, 0, if_below(codes, MAX_WEIGHT_CODE, codes, MAX_WEIGHT_CODE))
+    if shift:
+        for start in range(0, BLOCK, 1 << shift):
+            least = lanes[start]
+            for lane in range(start, start + (1 << shift)):
+                least = min(least, lanes[lane])
+            for lane in range(start, start + (1 << shift)):
+                lanes[lane] = least
+    for block in range(blocks):
+        word = 0
+        if 4 * block << shift < BLOCK:
+            for index in range(4):
+                word |= lanes[np.uint64(4 * block + index << shift)] << 4 * index
+        carried[block] = word
+    weights = full(BLOCK, np.int32(ONE)) - (load(lanes, 0, BLOCK) << WEIGHT_SHIFT)
+    inverses = quotient(full(BLOCK, np.float32(1)), view(weights, np.float32))
+    for block in range(blocks):
+        store(u, BLOCK * block, load(u, BLOCK * block, BLOCK) * inverses)
+
+
+@merged
+def _round(
+    x: Array, blocks: Number, bits: Number, per_top: Number, out: Number, words: Array
+) -> None:
+    """Writes the codes of a tile to the address `out`, and its scales into `words`."""
+    for block in range(blocks):
+        exact = np.float32(_as_float(max_of(_magnitudes(load(x, BLOCK * block, BLOCK)))) * per_top)
+        words[block] = exact.view(np.int32) + 0xFFFF >> 16
+    for block in range(blocks):
+        inverse = np.float32(1) / _as_float(words[block] << 16) if words[block] else np.float32(0)
+        codes = _rounded(load(x, BLOCK * block, BLOCK) * inverse) + (1 << bits - 1)
+        _pack(out + block * bits * (BLOCK // 8), codes, bits)
+
+
+@merged
+def _fit(
+    x: Array, blocks: Number, bits: Number, per_top: Number, knee: Number, stretch: Number,
+    out: Number, words: Array, notes: Array,
+) -> None:  # fmt: skip
+    """Like `_round`. It has several loops, so that none waits for a division."""
+    half = 1 << bits - 1
+    bend = np.int32(FINE * knee)
+    for block in range(blocks):
+        word = view(load(x, BLOCK * block, BLOCK), np.int32)
+        words[block] = max_of(word & _MAGNITUDE - 1 | word >> 31)
+    for block in range(TILE_BLOCKS):
+        notes[0, block] = _as_float(max(words[block] & ~1, TINY)) * per_top
+        inverse = np.float32(1) / notes[0, block]
+        notes[1, block] = inverse if words[block] & 1 else -inverse
+    for block in range(blocks):
+        fine = _rounded(load(x, BLOCK * block, BLOCK) * notes[1, block])
+        # No code is too low, since the largest element takes the lowest one.
+        codes = fine + _between(fine, np.int32(-bend), bend) + FINE * (2 * half + 1) >> 8
+        codes = if_below(codes, 2 * half, codes, 2 * half - 1)
+        _pack(out + block * bits * (BLOCK // 8), codes, bits)
+        signed = codes - half
+        levels = signed + signed - _between(signed, np.int32(-knee), np.int32(knee))
+        notes[2, block] = max(sum_of(fine * fine), 1)
+        notes[3, block] = max(sum_of(fine * levels), 1)
+        notes[4, block] = max(sum_of(levels * levels), 1)
+    for block in range(TILE_BLOCKS):
+        most = notes[3, block] / notes[4, block] * stretch
+        scale = np.float32(min(notes[2, block] / notes[3, block], most) * notes[0, block])
+        key = words[block]
+        words[block] = scale.view(np.int32) + 0x8000 >> 16 | (~key & 1) << 15 if key else 0
 
 
 @kernel
-def _encode_blocks(
-    gradient: Array, residual: Array, sizes: Array, bits: Number, factor: Number, per_level: Number,
-    body: Array, scales_at: Number, first: Number,
+def _encode_tiles(
+    table: Array, places: Array, factor: Number, addends: Array, bits: Number, per_top: Number,
+    knee: Number, stretch: Number, codes: Number, scales: Number,
 ) -> None:  # fmt: skip
-    """Encodes vectors of whole blocks, which are the body's blocks from `first` on."""
-    held, codes = np.empty(_TILE, np.float32), np.empty(_TILE, np.int32)
-    notes = np.empty((_TILE // BLOCK, 4), np.int32)
-    keys = sizes.view(np.int32)
-    zeros = full(_PART, np.int32(0))
-    for tile in range(0, gradient.size, _TILE):
-        blocks = min(_TILE, gradient.size - tile) // BLOCK
+    u, spare = np.empty(TILE_BLOCKS * BLOCK, np.float32), np.empty(BLOCK, np.int32)
+    largest, carried = np.zeros(TILE_BLOCKS, np.int32), np.zeros(TILE_BLOCKS, np.int32)
+    words, notes = np.zeros(TILE_BLOCKS, np.int32), np.ones((5, TILE_BLOCKS), np.float32)
+    weights = np.empty((len(addends), BLOCK), np.float32)
+    spare_at, weights_at = np.int64(spare.ctypes.data), np.int64(weights.ctypes.data)
+    for tile in range(len(table)):
+        tensor, blocks = table[tile, TENSOR], table[tile, BLOCKS]
+        first, shift = table[tile, FIRST], table[tile, SHIFT]
+        _prepare(addends, first, shift, bits, weights)
+        in_tile = 0
         for block in range(blocks):
-            least, largest = _classes(load(keys, tile + block * BLOCK, BLOCK))
-            notes[block, _LEAST] = least
-            notes[block, _LARGEST] = largest
+            _prefetch(table, tile, block, places)
+            at = table[tile, START] + block * table[tile, STRIDE]
+            fresh = _fresh(
+                places, tensor, at, factor, addends, first + block, shift, weights_at, bits, knee,
+                spare_at,
+            )  # fmt: skip
+            residual = _read(places[_RESIDUAL, tensor], 2, at, places[_LENGTH, tensor], spare_at)
+            x = if_below(_magnitudes(fresh), 1, fresh, _flushed(fresh + residual))
+            largest[block] = max_of(_magnitudes(x))
+            in_tile |= largest[block]
+            store(u, BLOCK * block, x if largest[block] < HUGE else _zeros())
+        out = codes + first * bits * (BLOCK // 8)
+        if not in_tile:  # Most tiles of an embedding are like this.
+            for block in range(blocks):
+                _pack(out + block * bits * (BLOCK // 8), full(BLOCK, np.int32(1 << bits - 1)), bits)
+                store_at(scales + SCALE_BYTES * (first + block), full(1, np.int32(0)))
+            continue
+        if shift == QUARTER_SHIFT:
+            _weigh_quarters(u, blocks, carried)
+        else:
+            _weigh_columns(u, blocks, shift, largest, carried, spare)
+        if bits > MAX_FITTED_BITS:
+            _round(u, blocks, bits, per_top, out, words)
+        else:
+            _fit(u, blocks, bits, per_top, knee, stretch, out, words, notes)
         for block in range(blocks):
-            least, largest = notes[block, _LEAST], notes[block, _LARGEST]
-            major = minor = zeros
-            for part in range(0, BLOCK, _PART):
-                at = tile + block * BLOCK + part
-                prefetch(gradient.ctypes.data + 4 * at + _AHEAD)
-                prefetch(residual.ctypes.data + 4 * at + _AHEAD)
-                u = _flushed(load(gradient, at, _PART) * factor + load(residual, at, _PART))
-                store(gradient, at, u)
-                key = load(keys, at, _PART)
-                x = quotient(u, _weights(key, largest))
-                store(held, at - tile, x)
-                major = _larger(major, if_below(key, least, zeros, _magnitudes(x)))
-                minor = _larger(minor, if_below(key, least, _magnitudes(x), 0))
-            notes[block, _MAJOR] = max_of(major)
-            notes[block, _MINOR] = max_of(minor)
-        for block in range(blocks):
-            least = notes[block, _LEAST]
-            if max(notes[block, _MAJOR], notes[block, _MINOR]) >= HUGE:
-                for at in range(block * BLOCK, (block + 1) * BLOCK):
-                    held[at] = held[at] if np.isfinite(held[at]) else 0  # Times 0 it would be NaN.
-            notes[block, _MAJOR], major_inverse = _scale(notes[block, _MAJOR], per_level)
-            notes[block, _MINOR], minor_inverse = _scale(notes[block, _MINOR], per_level)
-            for part in range(0, BLOCK, _PART):
-                at = block * BLOCK + part
-                prefetch(sizes.ctypes.data + 4 * (tile + at) + _AHEAD)
-                inverse = _by_class(
-                    load(keys, tile + at, _PART), least, major_inverse, minor_inverse
-                )
-                y = load(held, at, _PART) * view(inverse, np.float32)
-                if bits == 4:
-                    y = (y + _between(y, np.float32(-KNEE), np.float32(KNEE))) * 0.5
-                store(codes, at, view(y + _ROUNDER, np.int32) - _ROUNDER_BITS)
-        if bits == 2:
-            _two_levels(codes, keys[tile:], notes, blocks)
-        done = first + tile // BLOCK
-        _pack(codes, blocks * BLOCK, bits, body, done * BLOCK * bits // 8)
-        for block in range(blocks):
-            words = full(1, np.int32(notes[block, _MAJOR] | notes[block, _MINOR] << 16))
-            store(body, scales_at + (done + block) * SCALE_BYTES, recast(words, np.uint8))
-
-
-@inlined
-def _signed(codes: Number, bits: Number) -> Number:
-    """Returns the lowest bits of each code as a number in two's complement."""
-    return (codes + (1 << bits - 1) & (1 << bits) - 1) - (1 << bits - 1)
-
-
-@inlined
-def _seen(mean: Number) -> Number:
-    magnitudes = _magnitudes(mean)
-    return if_below(magnitudes, HUGE, magnitudes, HUGE)
+            is_valid = largest[block] < HUGE and words[block] & SCALE_MAGNITUDE <= MOST_SCALE
+            word = np.int32((words[block] if is_valid else OVERFLOW) | carried[block] << 16)
+            store_at(scales + SCALE_BYTES * (first + block), full(1, word))
 
 
 @kernel
-def _apply_blocks(
-    gradient: Array, residual: Array, sizes: Array, addresses: Array, length: Number, bits: Number,
-    own: Number, factor: Number, scales_at: Number, first: Number, entries: Number,
+def _gather_tiles(
+    table: Array, places: Array, factor: Number, addends: Array, u: Array, peaks: Array
+) -> None:
+    spare = np.empty(BLOCK, np.int32)
+    spare_at = np.int64(spare.ctypes.data)
+    bits, unused = np.int64(FLOAT_BITS), np.int64(0)
+    for tile in range(len(table)):
+        tensor, first = table[tile, TENSOR], table[tile, FIRST]
+        for block in range(table[tile, BLOCKS]):
+            _prefetch(table, tile, block, places)
+            at = table[tile, START] + block * table[tile, STRIDE]
+            fresh = _fresh(
+                places, tensor, at, factor, addends, first + block, unused, unused, bits, unused,
+                spare_at,
+            )  # fmt: skip
+            residual = _read(places[_RESIDUAL, tensor], 2, at, places[_LENGTH, tensor], spare_at)
+            store(u, BLOCK * (first + block), _flushed(fresh + residual))
+            peaks[first + block] = _as_float(max_of(_magnitudes(fresh)))
+    spare[0] = 0  # Otherwise Numba frees the array after its address has been taken.
+
+
+@kernel
+def _apply_tiles(
+    table: Array, places: Array, factor: Number, addends: Array, bodies: Array, count: Number,
+    sent: Number, bits: Number, knee: Number, mean_factor: Number, loss_scale: Number,
 ) -> None:  # fmt: skip
-    """Applies the bodies' blocks from `first` on to vectors of whole blocks.
-
-    Elements from `entries` on only pad the last block, and count as 0 whatever their codes are.
-    """
-    keys = sizes.view(np.int32)
-    weights, total = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
-    zeros = full(_PART, np.int32(0))
-    for start in range(0, gradient.size, BLOCK):
-        block = first + start // BLOCK
-        least, largest = _classes(load(keys, start, BLOCK))
-        for part in range(0, BLOCK, _PART):
-            prefetch(gradient.ctypes.data + 4 * (start + part) + _AHEAD)
-            prefetch(sizes.ctypes.data + 4 * (start + part) + _AHEAD)
-            store(weights, part, _weights(load(keys, start + part, _PART), largest))
-            store(total, part, view(zeros, np.float32))
-        if addresses.size == 0:
-            for part in range(0, BLOCK, _PART):
-                store(total, part, load(gradient, start + part, _PART))
-        codes_at = block * BLOCK * bits // 8
-        for place in range(addresses.size):
-            body = carray(pointer(addresses[place]), length, np.uint8)
-            both = sum_of(recast(load(body, scales_at + block * SCALE_BYTES, 4), np.int32))
-            for part in range(0, BLOCK, _PART):
-                scales = _by_class(
-                    load(keys, start + part, _PART), least, both << 16, both & ~0xFFFF
-                )
-                if bits == 16:
-                    pairs = recast(load(body, codes_at + 2 * part, _PART_BYTES), np.uint16)
-                    level = _signed(astype(pairs, np.int32), 16)
-                elif bits == 8:
-                    level = _signed(astype(load(body, codes_at + part, _PART), np.int32), 8)
-                elif bits == 4:
-                    packed = astype(load(body, codes_at + part % _HALF, _PART), np.int32)
-                    code = _signed(packed >> part // _HALF * 4, 4)
-                    level = code + code - _between(code, np.int32(-KNEE), np.int32(KNEE))
-                else:
-                    packed = astype(load(body, codes_at + part % _QUARTER, _PART), np.int32)
-                    code = packed >> part // _QUARTER * 2
-                    level = if_below(code & 1, 1, scales >> 16 & 15, LARGE_LEVEL)
-                    level = if_below(code & 2, 1, level, zeros - level)
-                    scales = scales & ~(15 << 16)
-                step = load(weights, part, _PART) * view(scales, np.float32)
-                decoded = astype(level, np.float32) * step
-                store(total, part, load(total, part, _PART) + decoded)
-                if place == own:
-                    store(residual, start + part, load(gradient, start + part, _PART) - decoded)
-        for filler in range(entries - start, BLOCK):
-            total[filler] = 0
-        peaks = zeros
-        for part in range(0, BLOCK, _PART):
-            prefetch(residual.ctypes.data + 4 * (start + part) + _AHEAD)
-            mean = _flushed(load(total, part, _PART) * factor)
-            store(gradient, start + part, mean)
-            peaks = _larger(peaks, _seen(mean))
-        peak = max_of(peaks)
-        for part in range(0, BLOCK, _PART):
-            seen = _seen(load(gradient, start + part, _PART))
-            raised = view(view(seen, np.float32) * FIRST_WEIGHT, np.int32)
-            first_size = if_below(raised, peak, raised, peak)
-            old = load(sizes, start + part, _PART)
-            counted = view(if_below(view(old, np.int32), 1, first_size, seen), np.float32)
-            store(sizes, start + part, _flushed(old * (1 - RATE) + counted * RATE))
+    """Sums the first `count` bodies. `sent` is the row of the sent one among all, or -1."""
+    spare = np.empty(BLOCK, np.int32)
+    addend_weights = np.empty((len(addends), BLOCK), np.float32)
+    weights = np.empty((len(bodies), BLOCK), np.float32)
+    spare_at, weights_at = np.int64(spare.ctypes.data), np.int64(weights.ctypes.data)
+    addends_at = np.int64(addend_weights.ctypes.data)
+    for tile in range(len(table)):
+        tensor, first, shift = table[tile, TENSOR], table[tile, FIRST], table[tile, SHIFT]
+        gradient, residual = places[_GRADIENT, tensor], places[_RESIDUAL, tensor]
+        length = places[_LENGTH, tensor]
+        if gradient == 0:
+            continue
+        _prepare(addends, first, shift, bits, addend_weights)
+        _prepare(bodies, first, shift, bits, weights)
+        for block in range(table[tile, BLOCKS]):
+            _prefetch(table, tile, block, places)
+            at = table[tile, START] + block * table[tile, STRIDE]
+            total = _zeros()
+            for body in range(0 if places[_SKIP, tensor] else len(bodies)):
+                codes, scales = bodies[body, _CODES], bodies[body, _SCALES]
+                lanes = weights_at + 4 * BLOCK * body
+                decoded = _decode(codes, scales, first + block, shift, lanes, bits, knee)
+                if body < count:
+                    total = total + decoded
+                if body == sent and residual:
+                    fresh = _fresh(
+                        places, tensor, at, factor, addends, first + block, shift, addends_at,
+                        bits, knee, spare_at,
+                    )  # fmt: skip
+                    u = fresh + _read(residual, 2, at, length, spare_at)
+                    _write(residual, 2, at, length, spare_at, _flushed(u - decoded))
+            mean = _flushed(total * mean_factor) * loss_scale
+            _write(gradient, places[_ITEM_BYTES, tensor], at, length, spare_at, mean)
+    spare[0] = 0  # Otherwise Numba frees the array after its address has been taken.
 
 
-def _last_block(vectors: Sequence[Array], start: int) -> Array:
-    """Returns a row for each vector: its elements from `start` on, padded with zeros to a block."""
-    rows = np.zeros((len(vectors), BLOCK), np.float32)
-    for row, vector in zip(rows, vectors, strict=True):
-        row[: vector.size - start] = vector[start:]
-    return rows
+class _Call:
+    """The arrays through which a kernel reaches a pending gradient."""
+
+    def __init__(self, pending: PendingGradient, skip: Tensor | None = None) -> None:
+        # Not every processor converts float16, and few people train with it on one.
+        self.gradients = [
+            g.float() if g is not None and g.dtype is torch.float16 else g
+            for g in pending.gradients
+        ]
+        self._tiling = pending.tiling
+        rows = (
+            [0 if g is None else g.data_ptr() for g in self.gradients],
+            [4 if g is None else g.itemsize for g in self.gradients],
+            [0 if r is None else r.data_ptr() for r in pending.residuals],
+            pending.tiling.lengths,
+            [False] * len(self.gradients) if skip is None else skip.tolist(),
+        )
+        factor = np.float32(float(pending.factor))
+        self._shared = np.array(rows, np.int64), factor, _addresses(pending.addends)
+
+    def run(self, function: Callable[..., None], *arguments: object) -> None:
+        """Calls a kernel for all tiles, in several threads if there are many."""
+        table = self._tiling.table.numpy()
+
+        def work(low: int, high: int) -> None:
+            function(table[low:high], *self._shared, *arguments)
+
+        parallel_for_pieces(BLOCK * self._tiling.blocks, len(table), work)
 
 
-def encode_gradient(
-    gradient: Tensor, residual: Tensor, sizes: Tensor, bits: int, factor: float
-) -> Tensor:
+def _addresses(bodies: Sequence[Sections]) -> Array:
+    rows = [(codes.data_ptr(), scales.data_ptr()) for codes, scales in bodies]
+    return np.array(rows, np.int64).reshape(-1, 2)
+
+
+def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = True) -> Tensor:
     """Agrees bit for bit with `reference.encode_gradient`."""
-    form.check_layout((gradient, residual, sizes), (), bits)
-    n = len(gradient)
-    whole = n - n % BLOCK
-    body = host.empty(form.body_bytes(n, bits), torch.uint8)
-    arrays = [array(vector) for vector in (gradient, residual, sizes)]
-    per_level = np.float32(1 / form.top_level(bits))
-    shared = bits, np.float32(factor), per_level, body.numpy(), form.code_bytes(n, bits)
-
-    def encode(low: int, high: int) -> None:
-        g, r, s = (vector[low:high] for vector in arrays)
-        _encode_blocks(g, r, s, *shared, low // BLOCK)
-
-    parallel_for(whole, encode)
-    if whole < n:
-        g, r, s = _last_block(arrays, whole)
-        _encode_blocks(g, r, s, *shared, whole // BLOCK)
-        arrays[0][whole:] = g[: n - whole]
+    check_arguments(pending, bits)
+    entries = BLOCK * pending.tiling.blocks
+    body = host.empty(form.body_bytes(entries, bits), torch.uint8)
+    per_top, knee = np.float32(form.per_top(bits)), form.LEVELS[bits].knee
+    codes = body.data_ptr()
+    scales = codes + form.code_bytes(entries, bits)
+    stretch = np.float32(form.max_stretch(is_unbiased))
+    _Call(pending).run(_encode_tiles, bits, per_top, knee, stretch, codes, scales)
     return body
 
 
+def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
+    """Agrees bit for bit with `reference.gather_gradient`."""
+    check_arguments(pending, FLOAT_BITS)
+    u, peaks = host.empty(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
+    _Call(pending).run(_gather_tiles, u.numpy(), peaks.numpy())
+    return u, peaks
+
+
 def apply_gradients(
-    vectors: Vectors, bodies: Sequence[Tensor], bits: int, own: int, factor: float, skip: Tensor
+    pending: PendingGradient,
+    sent: Sections | None,
+    bodies: Sequence[Sections],
+    bits: int,
+    scaling: MeanScaling,
 ) -> None:
     """Agrees bit for bit with `reference.apply_gradients`."""
-    form.check_layout(vectors, bodies, bits)
-    if skip.item():
-        vectors[0].fill_(torch.nan)
-        return
-    n = len(vectors[0])
-    whole = n - n % BLOCK
-    arrays = [array(vector) for vector in vectors]
-    addresses = np.array([array(body).ctypes.data for body in bodies], np.int64)
-    length = form.body_bytes(n, bits)
-    shared = addresses, length, bits, own, np.float32(factor), form.code_bytes(n, bits)
-
-    def apply(low: int, high: int) -> None:
-        g, r, s = (vector[low:high] for vector in arrays)
-        _apply_blocks(g, r, s, *shared, low // BLOCK, high - low)
-
-    parallel_for(whole, apply)
-    if whole < n:
-        g, r, s = _last_block(arrays, whole)
-        _apply_blocks(g, r, s, *shared, whole // BLOCK, n - whole)
-        for vector, row in zip(arrays, (g, r, s), strict=True):
-            vector[whole:] = row[: n - whole]
+    decoded, sent_index = with_sent(bodies, sent)
+    check_arguments(pending, bits, decoded, scaling.skip)
+    call = _Call(pending, scaling.skip)
+    call.run(
+        _apply_tiles, _addresses(decoded), len(bodies), sent_index, bits, form.LEVELS[bits].knee,
+        np.float32(scaling.factor), np.float32(float(scaling.loss_scale)),
+    )  # fmt: skip
+    for gradient, written in zip(pending.gradients, call.gradients, strict=True):
+        if gradient is not written and gradient is not None and written is not None:
+            gradient.detach().copy_(written)

@@ -159,6 +159,29 @@ def store(typing: Any, array: Any, at: Any, register: Any) -> Any:
 
 
 @_intrinsic
+def load_at(typing: Any, address: Any, dtype: Any, n: Any) -> Any:
+    """Returns the n entries of a dtype that lie at an address; n is a constant."""
+    _ = _operate  # As in `load`.
+    kind = _Register(dtype.instance_type, n.literal_value)
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        place = builder.inttoptr(args[0], context.get_value_type(kind).as_pointer())
+        return builder.load(place, align=1)
+
+    return kind(types.int64, dtype, n), code
+
+
+@_intrinsic
+def store_at(typing: Any, address: Any, register: Any) -> Any:
+    """Writes a register to an address."""
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        builder.store(args[1], builder.inttoptr(args[0], args[1].type.as_pointer()), align=1)
+
+    return types.void(types.int64, register), code
+
+
+@_intrinsic
 def full(typing: Any, n: Any, number: Any) -> Any:
     """Returns a register with this number in each of its n entries; n is a constant."""
     kind = _Register(types.unliteral(number), n.literal_value)  # type: ignore[no-untyped-call, unused-ignore]
@@ -208,18 +231,6 @@ def view(typing: Any, register: Any, dtype: Any) -> Any:
 
 
 @_intrinsic
-def recast(typing: Any, register: Any, dtype: Any) -> Any:
-    """Returns the same bytes as more or fewer entries, of a dtype of another size."""
-    new = dtype.instance_type
-    kind = _Register(new, register.n * register.dtype.bitwidth // new.bitwidth)
-
-    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        return builder.bitcast(args[0], context.get_value_type(kind))
-
-    return kind(register, dtype), code
-
-
-@_intrinsic
 def if_below(typing: Any, a: Any, b: Any, then: Any, otherwise: Any) -> Any:
     """Returns `then` where a < b, and else `otherwise`, for registers of any length.
 
@@ -260,12 +271,6 @@ def max_of(typing: Any, register: Any) -> Any:
 
 
 @_intrinsic
-def min_of(typing: Any, register: Any) -> Any:
-    """Returns the smallest of a register's signed integers."""
-    return _reduction(register, "smin")
-
-
-@_intrinsic
 def sum_of(typing: Any, register: Any) -> Any:
     """Returns the sum of a register's integers, in their own dtype."""
     return _reduction(register, "add")
@@ -283,6 +288,17 @@ def halves(typing: Any, register: Any) -> Any:
         return context.make_tuple(builder, pair, parts)
 
     return pair(register), code
+
+
+@_intrinsic
+def joined(typing: Any, low: Any, high: Any) -> Any:
+    """Returns the register whose halves these are."""
+    n = 2 * low.n
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.shuffle_vector(*args, ir.Constant(ir.VectorType(_INT, n), [*range(n)]))
+
+    return _Register(low.dtype, n)(low, low), code
 
 
 @_intrinsic

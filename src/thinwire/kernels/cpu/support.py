@@ -52,16 +52,30 @@ pointer: Any = _pointer
 """Turns an address into a pointer, inside a kernel."""
 
 
+def _prefetching(builder: Any, address: Any, locality: int) -> None:
+    """Emits a prefetch for reading. LLVM's locality runs from 0 (one read) to 3 (the L1 cache)."""
+    number = ir.IntType(32)
+    kind = ir.FunctionType(ir.VoidType(), [cgutils.voidptr_t, number, number, number])
+    module: Any = cgutils
+    call = module.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
+    place = builder.inttoptr(address, cgutils.voidptr_t)
+    builder.call(call, [place, number(0), number(locality), number(1)])
+
+
 @intrinsic  # type: ignore[misc, untyped-decorator, unused-ignore]
 def _prefetch(typing: Any, address: Any) -> Any:
     def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        number = ir.IntType(32)
-        kind = ir.FunctionType(ir.VoidType(), [cgutils.voidptr_t, number, number, number])
-        module: Any = cgutils
-        call = module.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
-        place = builder.inttoptr(args[0], cgutils.voidptr_t)
         # For one read only, so that it does not displace what the outer caches hold.
-        builder.call(call, [place, number(0), number(0), number(1)])
+        _prefetching(builder, args[0], 0)
+        return context.get_dummy_value()
+
+    return types.void(types.int64), code
+
+
+@intrinsic  # type: ignore[misc, untyped-decorator, unused-ignore]
+def _prefetch_for_later(typing: Any, address: Any) -> Any:
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        _prefetching(builder, args[0], 2)
         return context.get_dummy_value()
 
     return types.void(types.int64), code
@@ -69,6 +83,8 @@ def _prefetch(typing: Any, address: Any) -> Any:
 
 prefetch: Any = _prefetch
 """Prefetches the cache line at an address, inside a kernel; any address is safe."""
+prefetch_for_later: Any = _prefetch_for_later
+"""Does the same into the L2 cache, where a line stays while the L1 cache serves other work."""
 
 
 EARLY = 192
@@ -201,6 +217,11 @@ def disabled() -> str:
 def inlined(function: _F) -> _F:
     """Inlines a function wherever a kernel calls it, so that its loops have known lengths."""
     return cast(_F, numba.njit(nogil=True, error_model="numpy", inline="always")(function))
+
+
+def merged(function: _F) -> _F:
+    """Like `inlined`, but LLVM inlines the function, which compiles faster if it is long."""
+    return cast(_F, numba.njit(nogil=True, error_model="numpy", forceinline=True)(function))
 
 
 @inlined

@@ -20,7 +20,7 @@ import torch
 from thinwire.kernels import cpu
 from thinwire.kernels.cpu import decode_codes, encode_codes
 from thinwire.kernels.fallback import cpu_fallback
-from thinwire.kernels.gpu.gradients import apply_gradients, encode_gradient
+from thinwire.kernels.gpu.gradients import apply_gradients, encode_gradient, gather_gradient
 from thinwire.kernels.gpu.index import decode_index, encode_index
 from thinwire.kernels.gpu.lloyd import look_up, two_levels
 from thinwire.kernels.gpu.pending import materialize, update_residual

@@ -12,7 +12,7 @@ Vectors arrive flat with their groups described by `starts`, int64 of shape (G +
 from __future__ import annotations
 
 from thinwire.kernels.reference.codes import decode_codes, encode_codes, largest_code, pack, unpack
-from thinwire.kernels.reference.gradients import apply_gradients, encode_gradient
+from thinwire.kernels.reference.gradients import apply_gradients, encode_gradient, gather_gradient
 from thinwire.kernels.reference.index import decode_index, encode_index
 from thinwire.kernels.reference.quantization import (
     decode,

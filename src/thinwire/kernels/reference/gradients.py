@@ -1,15 +1,20 @@
 """The definition of the gradient codec, in plain torch.
 
-The sizes give each entry a weight, and divide a block into two classes, each with its own scale:
-
-    weight  = about sqrt(max(size / the block's largest size, 1 / 64))
-    level   = the one nearest to u / weight / scale
+    fresh   = factor * gradient + the decoded addends
+    u       = fresh + residual, but 0 wherever fresh is 0
+    level   = the one nearest to u / weight / (the block's largest u / weight) * top
     decoded = level * (weight * scale)
 
-A size only estimates the next gradient, so the weight follows it halfway. The major class has the
-sizes within 4 times of the largest. If any size is 64 times below, those alone are the minor class.
-So an entry without a size, or of a much smaller tensor, is not rounded with the step of its large
-neighbours. Nor does it coarsen theirs when it suddenly gets a gradient.
+Adam divides each element by its recent magnitude, which amplifies the errors of small elements. So
+each block has a *scale*, which follows its row, and each lane of a tile has a *weight*, which
+follows its column. Both come from this u alone, and travel in the body.
+
+Every width has a level of 0, so a tiny element never receives the noise of a large neighbour.
+That leaves one more negative level than positive ones, and the scale's sign gives it to the block's
+largest element.
+
+At 4 bits or fewer, the scale is then fitted to the levels. A least-squares scale makes the error
+orthogonal to the decoded block, and an unbiased one makes it orthogonal to u.
 
 Every reduction is a maximum or a sum of integers, so its order changes no bit.
 """
@@ -17,6 +22,7 @@ Every reduction is a maximum or a sum of integers, so its order changes no bit.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -24,142 +30,236 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.kernels import gradient_format as form
 from thinwire.kernels.conventions import MAGNITUDE
-from thinwire.kernels.gradient_format import BLOCK, Vectors
+from thinwire.kernels.gradient_format import BLOCK, FINE, QUARTER_SHIFT, Sections
+from thinwire.kernels.gradient_tiles import (
+    BLOCKS,
+    FIRST,
+    SHIFT,
+    START,
+    STRIDE,
+    TENSOR,
+    MeanScaling,
+    PendingGradient,
+    Tiling,
+    check_arguments,
+)
 
-TILE = 1 << 16
-"""Entries that are worked on at a time, so that temporaries stay small."""
+TILES_AT_ONCE = 32
+"""The number of tiles that are worked on at a time, so that temporaries stay small."""
 
 
-def encode_gradient(
-    gradient: Tensor, residual: Tensor, sizes: Tensor, bits: int, factor: float
-) -> Tensor:
-    """Overwrites the gradient with u = factor * gradient + residual, and returns u's body.
+def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = True) -> Tensor:
+    """Returns the body of u, and changes nothing.
 
-    A class of entries with an overflow gets the scale `OVERFLOW`, and codes of 0.
-
-    Args:
-        gradient: (n,) float32, of any values.
-        residual: (n,) float32.
-        sizes: (n,) float32, none negative.
-        bits: of a code.
-        factor: is rounded to float32.
+    A block with an element that is not finite, or too large, gets the scale `OVERFLOW`.
     """
-    form.check_layout((gradient, residual, sizes), (), bits)
-    body = host.empty(form.body_bytes(len(gradient), bits), torch.uint8)
-    for tile in _tiles(len(gradient)):
-        u = _flushed(_blocks(gradient[tile]) * host.float_(factor) + _blocks(residual[tile]))
-        _write(gradient[tile], u)
-        is_major, weights = _weights(_blocks(sizes[tile]))
-        x = u / weights
-        major_codes, major_word = _quantize(x, is_major, bits)
-        minor_codes, minor_word = _quantize(x, ~is_major, bits)
-        codes, scales = _sections(body, len(gradient), bits, tile)
-        codes.copy_(_pack(torch.where(is_major, major_codes, minor_codes), bits))
-        scales.copy_(_pack(torch.cat([major_word, minor_word], 1), 16))
+    check_arguments(pending, bits)
+    body = host.empty(form.body_bytes(BLOCK * pending.tiling.blocks, bits), torch.uint8)
+    all_codes, all_scales = form.sections_of(body, bits)
+    for tiles in _tiles(pending.tiling):
+        fresh = _fresh(pending, tiles, bits)
+        u = _flushed(fresh + tiles.read(pending.residuals)).where(fresh != 0, 0)
+        is_finite = _magnitudes(u).amax(1, keepdim=True) < form.HUGE
+        u = u.where(is_finite, 0)
+        weight_codes = _weight_codes(u, tiles)
+        x = u * _weights(weight_codes, tiles).reciprocal()
+        is_fitted = bits <= form.MAX_FITTED_BITS
+        codes, word = _fitted(x, bits, is_unbiased) if is_fitted else _rounded(x, bits)
+        word = word.where(
+            is_finite & (word & form.SCALE_MAGNITUDE <= form.MOST_SCALE), form.OVERFLOW
+        )
+        tiles.rows(all_codes).copy_(_pack(codes + (1 << bits - 1), bits))
+        pairs = (weight_codes[:, 0::2] | weight_codes[:, 1::2] << 4).to(torch.uint8)
+        tiles.rows(all_scales).copy_(torch.cat([_pack(word, 16), pairs], 1))
     return body
 
 
+def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
+    """Returns fresh + residual in the order of a body, and the largest |fresh| of each block.
+
+    Both are float32 vectors. The addends, if any, have `FLOAT_BITS`.
+    """
+    check_arguments(pending, form.FLOAT_BITS)
+    u, peaks = host.empty(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
+    for tiles in _tiles(pending.tiling):
+        fresh = _fresh(pending, tiles, form.FLOAT_BITS)
+        tiles.rows(u).copy_(_flushed(fresh + tiles.read(pending.residuals)))
+        tiles.rows(peaks).copy_(_magnitudes(fresh).amax(1, keepdim=True).view(torch.float32))
+    return u, peaks
+
+
 def apply_gradients(
-    vectors: Vectors, bodies: Sequence[Tensor], bits: int, own: int, factor: float, skip: Tensor
+    pending: PendingGradient,
+    sent: Sections | None,
+    bodies: Sequence[Sections],
+    bits: int,
+    scaling: MeanScaling,
 ) -> None:
-    """Overwrites the gradient with factor * the sum of the bodies; updates residual and sizes.
+    """Overwrites the gradients with the scaled sum of the bodies, and updates the residuals.
+
+    A tensor without a gradient is left out, so its residual stays as it is.
 
     Args:
-        vectors: the gradient, which holds u, the residual and the sizes.
-        bodies: with valid scales unless `skip` is set. If there are none, the gradient holds the
-            sum already.
-        bits: of their codes.
-        own: the place of u's body among them, or -1 to leave the residual as it is.
-        factor: is rounded to float32.
-        skip: (1,) bool on the vectors' device. If it is set, the gradient becomes NaN and nothing
-            else changes. It is a tensor so that the host need not wait for a device to know it.
+        pending: the terms of u, as they were when `sent` was encoded.
+        sent: what the others have received of u. The residuals keep the rest of it. If this is
+            None, the residuals do not change.
+        bodies: with valid scales, except in tensors that are skipped.
+        bits: the width of all these bodies.
+        scaling: turns their sum into the gradients.
     """
-    form.check_layout(vectors, bodies, bits)
-    gradient, residual, sizes = vectors
-    if skip.item():
-        gradient.fill_(torch.nan)
-        return
-    for tile in _tiles(len(gradient)):
-        old_sizes = _blocks(sizes[tile])
-        is_major, weights = _weights(old_sizes)
-        total = torch.zeros_like(weights) if bodies else _blocks(gradient[tile])
-        for place, body in enumerate(bodies):
-            codes, scales = _sections(body, len(gradient), bits, tile)
-            decoded = _decode(codes, scales, is_major, weights, bits)
-            total += decoded
-            if place == own:
-                _write(residual[tile], _blocks(gradient[tile]) - decoded)
-        _write(gradient[tile], _flushed(total * host.float_(factor)))
-        _write(sizes[tile], _next_sizes(old_sizes, _blocks(gradient[tile])))
+    check_arguments(pending, bits, bodies if sent is None else [sent, *bodies], scaling.skip)
+    for tiles in _tiles(pending.tiling):
+        if pending.gradients[tiles.tensor] is None:
+            continue
+        total = torch.zeros(tiles.count, BLOCK, dtype=torch.float32, device=host.CPU)
+        if scaling.skip is None or not scaling.skip[tiles.tensor]:
+            for body in bodies:
+                total += _decode(body, tiles, bits)
+            if sent is not None:
+                u = _fresh(pending, tiles, bits) + tiles.read(pending.residuals)
+                tiles.write(pending.residuals, _flushed(u - _decode(sent, tiles, bits)))
+        mean = _flushed(total * host.float_(scaling.factor))
+        tiles.write(pending.gradients, mean * host.float_(float(scaling.loss_scale)))
 
 
-def _weights(sizes: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns which entries are of the major class, and each entry's weight."""
-    keys = sizes.view(torch.int32)
-    below = keys.amax(1, keepdim=True) - keys
-    is_major = below < torch.where(below.amax(1, keepdim=True) < form.FAR, form.NEAR, form.FAR)
-    return is_major, (form.ONE - (below.clamp(max=form.FAR) >> 1)).view(torch.float32)
+class _Tiles:
+    """Consecutive tiles of one tensor, as a matrix with a row for each of their blocks.
+
+    Attributes:
+        tile: (count,) the index of each block's tile among these tiles.
+        first: (count, 1) the row of the first block of that tile.
+        shift: (count, 1) that tile's SHIFT.
+    """
+
+    def __init__(self, tiling: Tiling, table: Tensor) -> None:
+        self.tensor = int(table[0, TENSOR])
+        self.tile = torch.repeat_interleave(table[:, BLOCKS])
+        self.count = len(self.tile)
+        self._begin = int(table[0, FIRST])
+        self._body_blocks = tiling.blocks
+        of_block = table[self.tile]
+        self.first = of_block[:, FIRST, None] - self._begin
+        self.shift = of_block[:, SHIFT, None]
+        self.place = _arange(self.count)[:, None] - self.first
+        elements = of_block[:, START, None] + self.place * of_block[:, STRIDE, None]
+        self._elements = elements + _arange(BLOCK)
+        self.inside = self._elements < tiling.lengths[self.tensor]
+
+    def read(self, tensors: Sequence[Tensor | None]) -> Tensor:
+        """Returns the blocks of one of these tensors, as float32."""
+        tensor = tensors[self.tensor]
+        if tensor is None:
+            return torch.zeros_like(self._elements, dtype=torch.float32)
+        return tensor.detach().take(self._elements * self.inside).float().where(self.inside, 0)
+
+    def write(self, tensors: Sequence[Tensor | None], blocks: Tensor) -> None:
+        """Rounds the blocks to the dtype of one of these tensors, and writes them there."""
+        if (tensor := tensors[self.tensor]) is not None:
+            values = blocks[self.inside].to(tensor.dtype)
+            tensor.detach().view(-1)[self._elements[self.inside]] = values
+
+    def rows(self, section: Tensor) -> Tensor:
+        """Returns a view of the blocks in a section of a body."""
+        return section.view(self._body_blocks, -1)[self._begin : self._begin + self.count]
 
 
-def _quantize(x: Tensor, is_member: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    """Returns the codes of one class of each block, and its scale as a word; both are int32."""
-    largest = (_magnitudes(x) * is_member).amax(1, keepdim=True)
-    is_finite = largest < form.HUGE
-    exact = (largest * is_finite).view(torch.float32) * host.float_(1 / form.top_level(bits))
+def _tiles(tiling: Tiling) -> Iterator[_Tiles]:
+    counts = [len([*run]) for _, run in groupby(tiling.table[:, TENSOR].tolist())]
+    for of_tensor in torch.split(tiling.table, counts):
+        for table in torch.split(of_tensor, TILES_AT_ONCE):
+            yield _Tiles(tiling, table)
+
+
+def _fresh(pending: PendingGradient, tiles: _Tiles, bits: int) -> Tensor:
+    fresh = (tiles.read(pending.gradients) * host.float_(float(pending.factor))).where(
+        tiles.inside, 0
+    )
+    for addend in pending.addends:
+        fresh += _decode(addend, tiles, bits)
+    return _flushed(fresh)
+
+
+def _weight_codes(u: Tensor, tiles: _Tiles) -> Tensor:
+    """Returns (blocks, 4): the weight codes that each block carries."""
+    magnitudes = _magnitudes(u)
+    largest = magnitudes.amax(1, keepdim=True)
+    of_quarters = _code(largest, magnitudes.view(-1, 4, BLOCK // 4).amax(2))
+    # Each block counts relative to its mean, or the tile's largest row would set all weights.
+    unit = 2 * form.ONE - (largest.clamp(min=form.TINY) & form.EXPONENT)
+    unit = (unit + form.SUM_OCTAVES * form.OCTAVE).view(torch.float32)
+    whole = (u.abs() * unit).int()
+    relative = whole.float() * (whole.sum(1, keepdim=True) + 1).float().reciprocal()
+    peaks = torch.zeros(4 * tiles.count, dtype=torch.int32, device=host.CPU)
+    peaks.scatter_reduce_(0, _code_indices(tiles).ravel(), _magnitudes(relative).ravel(), "amax")
+    peaks = peaks.view(-1, 4)
+    tops = torch.zeros_like(peaks[:, 0]).scatter_reduce_(0, tiles.tile, peaks.amax(1), "amax")
+    is_carrier = 4 * tiles.place << tiles.shift < BLOCK
+    of_columns = _code(tops[tiles.tile, None], peaks) * is_carrier
+    return of_quarters.where(tiles.shift == QUARTER_SHIFT, of_columns)
+
+
+def _code(top: Tensor, peaks: Tensor) -> Tensor:
+    """Returns the code of the weight that is nearest to peaks / top."""
+    half = 1 << form.WEIGHT_SHIFT - 1
+    return (top - peaks + half >> form.WEIGHT_SHIFT).clamp(max=form.MAX_WEIGHT_CODE)
+
+
+def _code_indices(tiles: _Tiles) -> Tensor:
+    """Returns (blocks, BLOCK): the index of each element's weight code among all blocks' codes."""
+    carrier = tiles.first + tiles.place * (tiles.shift == QUARTER_SHIFT)
+    return 4 * carrier + (_arange(BLOCK) >> tiles.shift)
+
+
+def _weights(weight_codes: Tensor, tiles: _Tiles) -> Tensor:
+    codes = weight_codes.take(_code_indices(tiles))
+    return (form.ONE - (codes << form.WEIGHT_SHIFT)).view(torch.float32)
+
+
+def _rounded(x: Tensor, bits: int) -> tuple[Tensor, Tensor]:
+    """Returns the codes of evenly spaced levels, and each block's scale as a word."""
+    exact = x.abs().amax(1, keepdim=True) * host.float_(form.per_top(bits))
     # Rounded up, so that no code is above the top one.
-    word = (exact.view(torch.int32) + 0xFFFF) >> 16
-    scale = (word << 16).view(torch.float32)
-    y = torch.where(is_member & (word > 0), x * scale.reciprocal(), 0)
-    if bits == 4:
-        y = (y + y.clamp(-form.KNEE, form.KNEE)) * 0.5
-    codes = y.round().int()
-    if bits == 2:
-        codes, word = _two_levels(codes, is_member, scale)
-    return codes, torch.where(is_finite, word, form.OVERFLOW)
+    word = exact.view(torch.int32) + 0xFFFF >> 16
+    inverse = (word << 16).view(torch.float32).reciprocal().where(word > 0, 0)
+    return (x * inverse).round().int(), word
 
 
-def _two_levels(fine: Tensor, is_member: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-    """Turns a class's 16-bit codes into a sign and one of two levels, each its entries' mean."""
+def _fitted(x: Tensor, bits: int, is_unbiased: bool) -> tuple[Tensor, Tensor]:
+    """Returns the codes of few levels, and the scale that fits them to each block, as a word."""
 
-    def summed(values: Tensor) -> Tensor:
-        return values.sum(1, keepdim=True).float()  # Exact, since it is below 2**24.
+    def dot(a: Tensor, b: Tensor) -> Tensor:
+        return (a * b).sum(1, keepdim=True).clamp(min=1).float()
 
-    magnitudes = fine.abs()
-    nonzero = summed(magnitudes > 0)
-    has_zeros = nonzero < summed(is_member)
-    split = torch.where(has_zeros, host.float_(form.SPLIT_WITH_ZEROS), host.float_(form.SPLIT))
-    threshold = (summed(magnitudes) / nonzero.clamp(min=1) * split).clamp(max=form.HIGHEST_SPLIT)
-    is_large = magnitudes > threshold
-    large = summed(magnitudes * is_large) / summed(is_large).clamp(min=1)
-    small = summed(magnitudes * ~is_large) / (nonzero - summed(is_large)).clamp(min=1)
-    level = (small / large.clamp(min=1) * form.LARGE_LEVEL + 0.5).int()
-    level = level.clamp(max=form.LARGE_LEVEL - 1) * ~has_zeros
-    unit = large * scale * (1 / form.LARGE_LEVEL)
-    word = (unit.view(torch.int32) + (1 << 19)) >> 20 << 4 | level
-    return is_large.int() + 2 * (fine < 0).int(), word
-
-
-def _decode(codes: Tensor, scales: Tensor, is_major: Tensor, weights: Tensor, bits: int) -> Tensor:
-    words = _unpack(scales, 16)
-    word = torch.where(is_major, words[:, :1], words[:, 1:])
-    code = _unpack(codes, bits)
-    if bits == 2:
-        level = torch.where(code & 1 > 0, form.LARGE_LEVEL, word & 15)
-        level = torch.where(code & 2 > 0, -level, level)
-        word = word & ~15
-    else:
-        level = code - (code >> bits - 1 << bits)
-    if bits == 4:
-        level = 2 * level - level.clamp(-form.KNEE, form.KNEE)
-    return level.float() * (weights * (word << 16).view(torch.float32))
+    knee = form.LEVELS[bits].knee
+    # The lowest bit carries the sign of the largest element through the maximum.
+    key = (_magnitudes(x) & ~1 | (x < 0)).amax(1, keepdim=True)
+    largest = (key & ~1).clamp(min=form.TINY).view(torch.float32)
+    unit = largest * host.float_(form.per_top(bits))
+    fine = (x * unit.reciprocal().where(key & 1 > 0, -unit.reciprocal())).round().int()
+    codes = (fine + fine.clamp(-FINE * knee, FINE * knee) + FINE) // (2 * FINE)
+    codes = codes.clamp(-(1 << bits - 1), (1 << bits - 1) - 1)
+    levels = _levels(codes, bits)
+    least_squares = dot(fine, levels) / dot(levels, levels)
+    unbiased = dot(fine, fine) / dot(fine, levels)
+    fit = torch.minimum(unbiased, least_squares * form.max_stretch(is_unbiased))
+    word = (fit * unit).view(torch.int32) + 0x8000 >> 16 | (~key & 1) << 15
+    return codes, word * (key > 0)
 
 
-def _next_sizes(sizes: Tensor, mean: Tensor) -> Tensor:
-    """Returns a moving average of the magnitudes; a common factor in it changes no weight."""
-    seen = _magnitudes(mean).clamp(max=form.HUGE).view(torch.float32)
-    # One sample is a poor estimate, and too small a size does more harm than too large a one.
-    first = torch.minimum(seen * form.FIRST_WEIGHT, seen.amax(1, keepdim=True))
-    return _flushed(sizes * (1 - form.RATE) + torch.where(sizes > 0, seen, first) * form.RATE)
+def _levels(codes: Tensor, bits: int) -> Tensor:
+    knee = form.LEVELS[bits].knee
+    return 2 * codes - codes.clamp(-knee, knee)
+
+
+def _decode(body: Sections, tiles: _Tiles, bits: int) -> Tensor:
+    if bits == form.FLOAT_BITS:
+        is_marked = _unpack(tiles.rows(body.scales)[:, :2], 16) != 0
+        return tiles.rows(body.codes).view(torch.float32).where(tiles.inside & is_marked, 0)
+    scales = tiles.rows(body.scales)
+    scale = (_unpack(scales[:, :2], 16) << 16).view(torch.float32)
+    weight_codes = torch.stack([scales[:, 2:] & 15, scales[:, 2:] >> 4], 2).int()
+    levels = _levels(_unpack(tiles.rows(body.codes), bits) - (1 << bits - 1), bits)
+    return (levels.float() * (_weights(weight_codes, tiles) * scale)).where(tiles.inside, 0)
 
 
 def _magnitudes(x: Tensor) -> Tensor:
@@ -170,12 +270,17 @@ def _flushed(x: Tensor) -> Tensor:
     return torch.where(_magnitudes(x) < form.TINY, 0, x)
 
 
+def _arange(n: int) -> Tensor:
+    return torch.arange(n, device=host.CPU)
+
+
 def _pack(codes: Tensor, bits: int) -> Tensor:
-    """Returns the bytes of each row of codes."""
+    """Returns the bytes of each row of codes, which have no sign."""
     if bits == 16:
-        return torch.stack([codes & 255, codes >> 8 & 255], 2).flatten(1).to(torch.uint8)
-    parts = (codes & (1 << bits) - 1).chunk(8 // bits, 1)
-    shifted = [part << bits * place for place, part in enumerate(parts)]
+        return torch.stack([codes & 255, codes >> 8], 2).flatten(1).to(torch.uint8)
+    if bits == 3:
+        return torch.cat([_pack(codes & 3, 2), _pack(codes >> 2, 1)], 1)
+    shifted = [part << bits * place for place, part in enumerate(codes.chunk(8 // bits, 1))]
     return torch.stack(shifted).sum(0).to(torch.uint8)
 
 
@@ -184,24 +289,6 @@ def _unpack(packed: Tensor, bits: int) -> Tensor:
     wide = packed.int()
     if bits == 16:
         return wide[:, 0::2] | wide[:, 1::2] << 8
+    if bits == 3:
+        return _unpack(packed[:, : BLOCK // 4], 2) | _unpack(packed[:, BLOCK // 4 :], 1) << 2
     return torch.cat([wide >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)], 1)
-
-
-def _tiles(entries: int) -> Iterator[slice]:
-    return (slice(start, start + TILE) for start in range(0, entries, TILE))
-
-
-def _blocks(part: Tensor) -> Tensor:
-    """Returns a copy with a row for each block."""
-    return torch.nn.functional.pad(part, (0, -len(part) % BLOCK)).view(-1, BLOCK)
-
-
-def _write(part: Tensor, blocks: Tensor) -> None:
-    part.copy_(blocks.view(-1)[: len(part)])
-
-
-def _sections(body: Tensor, entries: int, bits: int, tile: slice) -> tuple[Tensor, Tensor]:
-    """Returns views of a tile's codes and scales, with a row for each block."""
-    rows = slice(tile.start // BLOCK, tile.stop // BLOCK)
-    end = form.code_bytes(entries, bits)
-    return body[:end].view(-1, BLOCK * bits // 8)[rows], body[end:].view(-1, form.SCALE_BYTES)[rows]

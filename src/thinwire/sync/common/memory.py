@@ -1,4 +1,4 @@
-"""Chooses where the buffers of synchronous steps live: on the GPU if it has room, else the host."""
+"""Chooses where synchronous steps keep the residuals: on the GPU if it has room, else the host."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from thinwire import kernels
 from thinwire.base.flat import common_device
@@ -15,12 +16,14 @@ from thinwire.base.log import LOG
 from thinwire.base.streams import empty_cache, has_streams, memory_of
 from thinwire.base.units import format_size
 from thinwire.local_steps.worker.devices import GpuBudget, bytes_on_cards
+from thinwire.sync.gradients.partition import MAX_BUCKET, split_into_buckets
+from thinwire.sync.gradients.scales import needs_unbiased_scale
 from thinwire.sync.reducer.mean import GradientMean
 
-BUFFER_BYTES = 12
-"""The bytes that a `GradientMean` keeps per parameter."""
-SCRATCH_BYTES = 8
-"""The bytes per parameter for a bucket's bodies and temporaries; one large tensor may fill it."""
+BYTES_PER_PARAMETER = 2 + 2.1
+"""The bytes of a residual, and of this machine's own bodies at the widest width."""
+SCRATCH_BYTES = 12
+"""The bytes for each element of one bucket: two float32 copies and factors, at a low-rank width."""
 FIRST_STEP_COPIES = 3
 """Adam's first step allocates this many copies of the weights: two of state, and one temporary."""
 
@@ -31,15 +34,28 @@ def compile_kernels(params: Sequence[Tensor], outer_on: object) -> None:
         kernels.usable(common_device(params[:1]))
 
 
+def needed_bytes(sizes: Sequence[int]) -> int:
+    """Returns the most memory that a `GradientMean` takes, for tensors of these sizes."""
+    buckets = (sum(sizes[index] for index in bucket) for bucket in split_into_buckets(sizes))
+    return int(BYTES_PER_PARAMETER * sum(sizes)) + SCRATCH_BYTES * min(MAX_BUCKET, max(buckets))
+
+
 class MeanPlacement:
     """Makes the `GradientMean` of each optimizer of this process.
 
     Args:
         outer_on: the value of `--set outer_on`.
         get_modules: returns the modules that hold the tensors of the mean with a given number.
+        get_optimizers: returns the optimizers that train those tensors.
     """
 
-    def __init__(self, outer_on: object, get_modules: Callable[[int], Sequence[nn.Module]]) -> None:
+    def __init__(
+        self,
+        outer_on: object,
+        get_modules: Callable[[int], Sequence[nn.Module]],
+        get_optimizers: Callable[[int], Sequence[Optimizer | None]],
+    ) -> None:
+        self._get_optimizers = get_optimizers
         self._outer_on = outer_on
         self._get_modules = get_modules
         self._largest_fraction = 0.0
@@ -61,11 +77,16 @@ class MeanPlacement:
                 peak memory use is known.
         """
         outer_on = self._outer_on
-        make_mean = partial(GradientMean, params, number, modules=self._get_modules(number))
+        make_mean = partial(
+            GradientMean,
+            params,
+            number,
+            modules=self._get_modules(number),
+            is_unbiased=needs_unbiased_scale(self._get_optimizers(number)),
+        )
         if outer_on == "cpu" or not has_streams(params[0].device):
             return make_mean(on_host=outer_on == "cpu")
-        entries = sum(p.numel() for p in params)
-        needed = (BUFFER_BYTES + SCRATCH_BYTES) * entries
+        needed = needed_bytes([p.numel() for p in params])
         has_fitted = needed <= self._granted_bytes.pop(number, 0)
         free = self._free_bytes(params, has_stepped)
         if outer_on == "model" or has_fitted or needed <= free:

@@ -9,7 +9,6 @@ In addition to the entries of common/objects.py, a state has:
     metrics     the results of the last step's `all_reduce`
     variables   the script's variables that the loop has changed; they are compared, not loaded
     grad/0      the pending gradient of a trained tensor, if an accumulation outlasts its loop
-    sizes/0     a codec's sizes: 0 for all optimizers together, or else 1 + an optimizer's index
 """
 
 from __future__ import annotations
@@ -89,7 +88,8 @@ class LoopReplica:
         variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
         times: the durations of the latest steps.
-        means: the gradient means, numbered as in the "sizes/" entries.
+        means: the gradient means, numbered 0 for all optimizers together, or else 1 + an
+            optimizer's index.
         placement: chooses the device for the means' buffers.
     """
 
@@ -106,7 +106,9 @@ class LoopReplica:
         self.joined_at = 0
         self.times = StepTimes()
         self.exchanges_of_step: Callable[[], int] = lambda: 1
-        self.placement = MeanPlacement(outer_on, lambda _: objects.modules())
+        self.placement = MeanPlacement(
+            outer_on, lambda _: objects.modules(), lambda _: objects.optimizers
+        )
         self.means = Means(self.placement.new_mean)
         self._override_entries: dict[str, Any] | None = None
 
@@ -124,7 +126,7 @@ class LoopReplica:
         loop_and_index = self.loop_position.loop, self.loop_position.index
         checksum = _Checksum()
         tensor_file.save(
-            [self.objects.entries(), self.means.entries(), loop_and_index, torch.get_rng_state()],
+            [self.objects.entries(), loop_and_index, torch.get_rng_state()],
             checksum,
         )
         return int.from_bytes(checksum.hasher.digest()[:6], "little")
@@ -171,7 +173,7 @@ class LoopReplica:
         for number, p in enumerate(self.objects.trained() if with_gradients else ()):
             if p.grad is not None:
                 loop_entries[f"{GRADIENTS}{number}"] = p.grad.detach()
-        return self.objects.entries(with_frozen) | self.means.entries() | loop_entries
+        return self.objects.entries(with_frozen) | loop_entries
 
     @contextmanager
     def overridden_by(self, entries: dict[str, Any]) -> Iterator[None]:
@@ -221,7 +223,7 @@ class LoopReplica:
             if (gradient := entries.get(f"{GRADIENTS}{number}")) is not None:
                 p.grad = torch.empty_like(p).copy_(gradient)
         self.times.forget()
-        self.means.load(entries)
+        self.means.clear()
 
 
 class _Checksum:

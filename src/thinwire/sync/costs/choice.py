@@ -18,8 +18,8 @@ from thinwire.algorithm import waits
 from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
+from thinwire.sync.gradients.partition import MAX_BUCKETS, MIN_BUCKET
 from thinwire.sync.gradients.widths import WIDTHS, gradient_bytes, is_low_rank
-from thinwire.sync.reducer.buckets import MAX_BUCKETS, MIN_BUCKET
 
 LOCAL = 0
 """The width that stands for local steps."""

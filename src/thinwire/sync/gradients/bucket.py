@@ -1,241 +1,127 @@
-"""Dense and low-rank codecs for one bucket. The reducer and the DDP hook use them interchangeably.
+"""A gradient bucket: the tensors that are encoded together, and their residuals.
 
-    encode       u = factor * gradient + residual, and u's body
-    apply        the mean of the bodies replaces u, and the own body's error becomes the residual
-    encode_sum   an owner adds the other machines' bodies to its shard of u, and encodes the sum
-    keep_error   the residual becomes u - decode(body)
-
-A *body* is an encoded bucket, and an *owner* is the machine that sums one shard of it.
-A low-rank body is an ordinary body of `FACTOR_BITS` bits, for a shorter vector: the bucket's
-rounded tensors, and then the numbers of its tiles. So both kinds are packed and checked alike.
+The *residual* is what earlier steps have not sent yet. It is the codec's only state, takes two
+bytes per parameter, and is never shared between machines. A bucket holds no gradients: kernels
+read and write them where they are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from thinwire import kernels
 from thinwire.base import host
-from thinwire.kernels.gradient_format import BLOCK, sections_of
-from thinwire.sync.gradients.codec import GradientCodec
-from thinwire.sync.gradients.layout import BucketLayout
-from thinwire.sync.gradients.tiles import FactoredTiles, TableRows
-from thinwire.sync.gradients.widths import FACTOR_BITS
+from thinwire.kernels.conventions import PARAM_DTYPES
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.kernels.gradient_tiles import Factor
+from thinwire.sync.gradients.partition import Piece
+
+RESIDUAL_DTYPE = torch.bfloat16
 
 
-class DenseBucket:
-    """Rounds each element of a bucket by itself. See `GradientCodec` for the methods.
+class BucketGradient(NamedTuple):
+    """A bucket's gradient, in the form that kernels take.
 
     Args:
-        u: (entries,) float32, the bucket's buffer, of whole blocks.
-        codec: holds the residual and the sizes of those elements.
-        bits: the number of bits per element.
+        tensors: the gradient of each piece; None counts as zeros.
+        factor: multiplies them, such as the number of tokens divided by the loss scale.
+    """
+
+    tensors: Sequence[Tensor | None]
+    factor: Factor = 1.0
+
+
+def new_residuals(lengths: Sequence[int], device: torch.device) -> list[Tensor]:
+    """Returns a flat residual of zeros for each of some tensors, in a single allocation."""
+    padded = [BLOCK * blocks_of(length) for length in lengths]
+    memory = host.untouched_zeros(max(BLOCK, sum(padded)) // 2, device).view(RESIDUAL_DTYPE)
+    parts = torch.split(memory[: sum(padded)], padded) if lengths else ()
+    return [part[:length] for part, length in zip(parts, lengths, strict=True)]
+
+
+class Bucket:
+    """Some pieces of tensors, with their residuals.
+
+    Args:
+        pieces: in the order of a body.
+        residuals: the flat residual of each tensor, by the index that the pieces name.
+        is_unbiased: how scales are fitted; see scales.py.
 
     Attributes:
-        blocks: the number of blocks in a body.
+        residuals: a view for each piece.
+        entries: the number of elements of the pieces, each rounded up to whole blocks.
+        device: the device of the residuals and of the bodies.
     """
 
-    def __init__(self, u: Tensor, codec: GradientCodec, bits: int) -> None:
-        self.u = u
-        self.codec = codec
-        self.bits = bits
-        self.blocks = len(u) // BLOCK
-
-    def shard(self, blocks: range) -> DenseBucket:
-        """Returns a codec for a range of a body's blocks, which shares this codec's state."""
-        entries = slice(BLOCK * blocks.start, BLOCK * blocks.stop)
-        return DenseBucket(self.u[entries], self.codec.part(entries), self.bits)
-
-    def encode(self, factor: float) -> Tensor:
-        return self.codec.encode_marked(self.u, self.bits, factor)
-
-    def load_residual(self) -> None:
-        """Sets u to the residual, on an owner whose own gradient does not count."""
-        self.u.copy_(self.codec.residual)
-
-    def encode_sum(self, bodies: Sequence[Tensor]) -> Tensor:
-        return self.codec.encode_sum(self.u, bodies, self.bits)
-
-    def keep_error(self, body: Tensor, skip: Tensor | None = None) -> None:
-        self.codec.keep_error(self.u, body, self.bits, skip)
-
-    def apply(
-        self,
-        bodies: Sequence[Tensor],
-        local_index: int | None,
-        factor: float,
-        skip: Tensor | None = None,
+    def __init__(
+        self, pieces: Sequence[Piece], residuals: Sequence[Tensor], is_unbiased: bool
     ) -> None:
-        self.codec.apply(self.u, bodies, self.bits, local_index, factor, skip=skip)
+        self.is_unbiased = is_unbiased
+        self.pieces = pieces
+        self.residuals = [residuals[piece.tensor][piece.span] for piece in pieces]
+        self.entries = BLOCK * sum(blocks_of(piece.shape.entries) for piece in pieces)
+        self.device = self.residuals[0].device
+        self._is_split = len(self.residuals[0]) < len(residuals[pieces[0].tensor])
 
+    def read(self, gradients: Sequence[Tensor | None], factor: Factor) -> BucketGradient:
+        """Returns the gradients for a kernel, given the whole gradient of each piece's tensor.
 
-class LowRankBucket:
-    """Sends a bucket's matrices as low-rank factors. It has the methods of `DenseBucket`.
-
-    An instance serves one step. It keeps no state besides the codec's, so a training may change its
-    width in any step.
-
-    Args:
-        u, codec: as for `DenseBucket`.
-        layout: describes how each tensor is sent.
-        step: seeds the power iterations.
-    """
-
-    bits = FACTOR_BITS
-
-    def __init__(self, u: Tensor, codec: GradientCodec, layout: BucketLayout, step: int) -> None:
-        self.u = u
-        self.codec = codec
-        self.blocks = layout.blocks
-        self._layout = layout
-        self._step = step
-        self._dense = DenseBucket(u, codec, FACTOR_BITS).shard(layout.dense)
-        self._tiles = [
-            (TableRows if stack.shape.is_table else FactoredTiles)(stack, codec.sizes)
-            for stack in layout.stacks
-        ]
-        self._shards: dict[range, LowRankBucket] = {}
-
-    def shard(self, blocks: range) -> LowRankBucket:
-        """Returns the codec of the blocks between two cuts. Only a whole bucket can `apply`."""
-        if blocks not in self._shards:
-            layout = self._layout.shard(blocks)
-            self._shards[blocks] = LowRankBucket(self.u, self.codec, layout, self._step)
-        return self._shards[blocks]
-
-    def encode(self, factor: float) -> Tensor:
-        dense_body = self._dense.encode(factor) if self._dense.blocks else None
-        u, residual = self._after_dense(self.u), self._after_dense(self.codec.residual)
-        torch.add(residual, u, alpha=factor, out=u)
-        return self._append_tiles(dense_body)
-
-    def load_residual(self) -> None:
-        self._dense.load_residual()
-        for stack in self._layout.stacks:
-            stack.view(self.u).copy_(stack.view(self.codec.residual))
-
-    def encode_sum(self, bodies: Sequence[Tensor]) -> Tensor:
-        dense_body = None
-        if self._dense.blocks:
-            dense_body = self._dense.encode_sum([self._dense_part(body) for body in bodies])
-        with self._in_float32():
-            # One at a time, since each machine has kept the error of its own rounding.
-            for body in bodies:
-                for tiles, decoded in self._decode([body]):
-                    tiles.add(decoded, self.u, 1)
-        return self._append_tiles(dense_body)
-
-    def keep_error(self, body: Tensor, skip: Tensor | None = None) -> None:
-        if self._dense.blocks:
-            self._dense.keep_error(self._dense_part(body), skip)
-        with self._in_float32():
-            for tiles, decoded in self._decode([body]):
-                self._keep_tile_error(tiles, decoded, skip)
-
-    def apply(
-        self,
-        bodies: Sequence[Tensor],
-        local_index: int | None,
-        factor: float,
-        skip: Tensor | None = None,
-    ) -> None:
-        if self._dense.blocks:
-            self._dense.apply(
-                [self._dense_part(body) for body in bodies], local_index, factor, skip
+        A gradient is copied only if it is on another device, has gaps, or has an unusual type.
+        """
+        if self._is_split:
+            (whole,), (piece,) = gradients, self.pieces
+            gradients = [None if whole is None else whole.detach().reshape(-1)[piece.span]]
+        device = self.device
+        tensors = [
+            g
+            if g is None
+            or (
+                type(g) is Tensor
+                and g.dtype in PARAM_DTYPES
+                and g.device == device
+                and g.is_contiguous()
             )
-        with self._in_float32():
-            decoded_stacks = self._decode(bodies)
-            for tiles, decoded in decoded_stacks if local_index is not None else ():
-                self._keep_tile_error(tiles, decoded[:, local_index:][:, :1], skip)
-            total = self._after_dense(self.u)
-            if self._has_gaps():
-                total.zero_()  # A skipped step has left NaN there.
-            for tiles, decoded in decoded_stacks:
-                tiles.write(decoded, self.u)
-        if len(total):
-            self.codec.part(slice(len(self._dense.u), None)).apply_decoded(total, factor, skip)
-
-    def _keep_tile_error(
-        self, tiles: FactoredTiles | TableRows, decoded: Tensor, skip: Tensor | None
-    ) -> None:
-        tiles.add(decoded, self.u, -1)
-        error = tiles.stack.view(self.u)
-        residual = tiles.stack.view(self.codec.residual)
-        if skip is None:
-            residual.copy_(error)
-        else:
-            torch.where(skip, residual, error, out=residual)
-
-    def _append_tiles(self, dense_body: Tensor | None) -> Tensor:
-        """Encodes the tiles, and appends them to the body of the rounded tensors."""
-        if not self._tiles:
-            assert dense_body is not None
-            return dense_body
-        numbers = self._zeros()
-        random = torch.Generator(self.u.device).manual_seed(self._step)
-        with self._in_float32():
-            for tiles, stack_numbers in zip(
-                self._tiles, self._by_stack(numbers[None]), strict=True
-            ):
-                tiles.encode(self.u, stack_numbers[:, 0], random)
-        body = self._quantize(numbers)
-        if dense_body is None:
-            return body
-        dense_codes, dense_scales = sections_of(dense_body, FACTOR_BITS)
-        codes, scales = sections_of(body, FACTOR_BITS)
-        return torch.cat([dense_codes, codes, dense_scales, scales])
-
-    def _decode(self, bodies: Sequence[Tensor]) -> list[tuple[FactoredTiles | TableRows, Tensor]]:
-        """Returns each stack, paired with its decoded numbers from all bodies."""
-        if not self._tiles:
-            return []
-        blocks = range(self._dense.blocks, self.blocks)
-        numbers = host.empty(len(bodies) * BLOCK * len(blocks), device=self.u.device)
-        numbers = numbers.view(len(bodies), -1)
-        for body, row in zip(bodies, numbers, strict=True):
-            self._dequantize(torch.cat(sections_of(body, FACTOR_BITS, blocks)), row)
-        stacks = zip(self._tiles, self._by_stack(numbers), strict=True)
-        return [(tiles, tiles.decode(stack_numbers)) for tiles, stack_numbers in stacks]
-
-    def _quantize(self, numbers: Tensor) -> Tensor:
-        zeros = self._zeros()
-        encode = kernels.active(self.u.device).encode_gradient
-        return encode(numbers, zeros, zeros, FACTOR_BITS, 1.0)
-
-    def _dequantize(self, body: Tensor, numbers: Tensor) -> None:
-        zeros = self._zeros()  # The call overwrites them.
-        apply = kernels.active(self.u.device).apply_gradients
-        apply((numbers, zeros, zeros), [body], FACTOR_BITS, -1, 1.0, self.codec.never)
-
-    def _by_stack(self, numbers: Tensor) -> list[Tensor]:
-        """Splits (machines, all numbers) into a (tiles, machines, tile_numbers) view per stack."""
-        stacks = self._layout.stacks
-        parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks], 1)
-        return [
-            part.view(len(numbers), stack.tiles, -1).transpose(0, 1)[:, :, : stack.tile_numbers]
-            for part, stack in zip(parts, stacks, strict=True)
+            else self._copy_of(g)
+            for g in gradients
         ]
+        return BucketGradient(tensors, factor)
 
-    def _dense_part(self, body: Tensor) -> Tensor:
-        return torch.cat(sections_of(body, FACTOR_BITS, range(self._dense.blocks)))
+    @contextmanager
+    def writing(
+        self,
+        gradients: Sequence[Tensor | None],
+        factor: Factor,
+        earlier: BucketGradient | None = None,
+    ) -> Iterator[BucketGradient]:
+        """Like `read`. What the block writes into the result ends up in `gradients`.
 
-    def _after_dense(self, vector: Tensor) -> Tensor:
-        return vector[len(self._dense.u) :]
+        `earlier` is a result of `read` whose copies are still valid, and are not made again.
+        """
+        if earlier is None:
+            readable = self.read(gradients, factor)
+        else:
+            copies = earlier.tensors
+            unread = [
+                g if copy is None else None for g, copy in zip(gradients, copies, strict=True)
+            ]
+            pairs = zip(self.read(unread, factor).tensors, copies, strict=True)
+            readable = BucketGradient([new if old is None else old for new, old in pairs], factor)
+        yield readable
+        for gradient, written in zip(gradients, readable.tensors, strict=True):
+            if gradient is not written and gradient is not None and written is not None:
+                self._write_back(gradient.detach(), written)
 
-    def _has_gaps(self) -> bool:
-        in_tiles = sum(stack.tiles * stack.shape.entries for stack in self._layout.stacks)
-        return len(self._dense.u) + in_tiles < len(self.u)
+    def _copy_of(self, gradient: Tensor) -> Tensor:
+        dtype = gradient.dtype if gradient.dtype in PARAM_DTYPES else torch.float32
+        return torch.empty(gradient.shape, dtype=dtype, device=self.device).copy_(gradient.detach())
 
-    def _zeros(self) -> Tensor:
-        """Returns a zero for each number of the tiles. Used as sizes, they give equal weights."""
-        return host.zeros(BLOCK * (self.blocks - self._dense.blocks), self.u.device)
-
-    def _in_float32(self) -> torch.autocast:
-        """Disables autocast, which may surround a backward pass and would round the products."""
-        return torch.autocast(self.u.device.type, enabled=False)
-
-
-BucketCodec = DenseBucket | LowRankBucket
+    def _write_back(self, gradient: Tensor, written: Tensor) -> None:
+        if self._is_split:
+            whole = gradient.contiguous()
+            whole.view(-1)[self.pieces[0].span].copy_(written)
+            written = whole
+        gradient.copy_(written)  # Nothing is copied if both are the same memory.

@@ -1,275 +1,320 @@
-"""The gradient codec: quantizes flat buffers to a few bits per element, with error feedback.
+"""The dense and the low-rank codec of a bucket. The reducer and the DDP hook use them alike.
 
-    u        = factor * gradient + residual             encode, on each worker
-    body     = quantize(u / weights(sizes)), block by block
-    residual = u - decode(own body)                     apply, on each worker, with all bodies
-    gradient = factor * sum of decode(body)
-    sizes    = moving average of |gradient|
+    encode       the body of u = factor * gradient + residual; nothing changes
+    encode_sum   an owner adds the other machines' bodies to its shard of u, and encodes the sum
+    apply        gradient = the scaled sum of all bodies;  residual = u - decode(own body)
+    apply_sum    the same, given the owners' sums
 
-Adam divides each element by its recent magnitude (its *size*), which amplifies the errors of small
-elements. So small elements are rounded in finer steps. The sizes come from the mean gradients, so
-they are identical on all workers, and need not be sent.
+A *body* is an encoded bucket, and an *owner* is the machine that sums one shard of it. A body can
+be decoded by itself. `apply` computes u a second time, so gradients must stay as they are until
+then. Since nothing changes earlier, an exchange can be abandoned, and each step can have another
+width. `kernels/reference/gradients.py` defines the rounding.
 
-The codec is biased, and the residual carries the bias. A 0 in u decodes to 0 at every width.
-Magnitudes below 2**-80 count as 0. `thinwire/algorithm/serialization/FORMAT.md` describes a body.
+A low-rank body is an ordinary body of `FACTOR_BITS` bits: the bucket's rounded tensors, and then
+the numbers of its low-rank tiles. So both kinds are packed and checked alike.
 
 Source: Qsparse-local-SGD (arXiv 1906.02367) with H = 1.
-Differs: it compresses gradients before the optimizer, and scales their entries.
+Differs: it compresses gradients before the optimizer, and scales their rows and columns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from copy import copy
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import NoReturn
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
-from thinwire.base.arguments import in_range, one_of, whole
-from thinwire.errors import ConfigError, FrameError
-from thinwire.kernels import gradient_format as form
+from thinwire.kernels.gradient_format import BLOCK, FLOAT_BITS, Sections, blocks_of, sections_of
+from thinwire.kernels.gradient_tiles import (
+    MeanScaling,
+    PendingGradient,
+    Segment,
+    Tiling,
+)
+from thinwire.sync.gradients.bucket import Bucket, BucketGradient
+from thinwire.sync.gradients.layout import BucketLayout, Budget, Stack
+from thinwire.sync.gradients.tiles import FactoredTiles, MatrixCopy, TableRows
+from thinwire.sync.gradients.widths import FACTOR_BITS
 
-BITS = form.BITS
-"""The supported numbers of bits per element. A block's scales add a quarter of a bit."""
-_MAX_ENTRIES = 1 << 62
-
-
-@lru_cache(256, typed=True)
-def encoded_bytes(entries: int, bits: int) -> int:
-    """Returns the exact size in bytes of a body, which is an encoded gradient.
-
-    Example:
-        >>> encoded_bytes(1280, 4)
-        680
-    """
-    check_bits("encoded_bytes", bits)
-    return form.body_bytes(entries, bits)
+MAX_CACHED_PARTS = 8
+"""A codec keeps the tiles of this many shards. It needs three as long as the owners stay."""
 
 
-class GradientCodec:
-    """Encodes one worker's gradients, and turns the bodies of all workers into their sum.
+class Contributed(NamedTuple):
+    """What one machine has contributed to the owners' sums of a bucket.
 
     Args:
-        entries: the number of elements of a gradient.
-        device: the device of the gradients, the bodies and the codec's state.
-
-    Attributes:
-        residual: (entries,) float32, the accumulated compression error, in the unit of u.
-        sizes: (entries,) float32, each element's recent magnitude. It must be bit-identical on all
-            workers, and stays so if all apply the same bodies with the same factor. A new worker
-            takes a copy of it, and keeps its residual of zeros.
-        device: the device of the gradients, the bodies and the codec's state.
-        never: a tensor with a single False on that device, for kernels that take a `skip` flag.
+        body: its own body; None if its gradient does not count, and has been set to zeros.
+        owned: the blocks of the body that it has summed.
+        addends: the other machines' bodies of those blocks.
     """
 
-    def __init__(self, entries: int, device: torch.device) -> None:
-        whole(self, "entries", entries, 1, _MAX_ENTRIES)
-        self.entries = entries
-        self.residual = host.untouched_zeros(entries, device)
-        self.sizes = host.untouched_zeros(entries, device)
-        self.device = self.sizes.device
-        self.never = torch.zeros(1, dtype=torch.bool, device=device)
+    body: Sections | None
+    owned: range
+    addends: Sequence[Sections]
 
-    def part(self, entries: slice) -> GradientCodec:
-        """Returns a codec for a range of whole blocks, which shares this codec's state."""
-        part = copy(self)
-        part.residual = self.residual[entries]
-        part.sizes = self.sizes[entries]
-        part.entries = len(part.sizes)
-        return part
 
-    def copy_of_blocks(self, blocks: Tensor) -> GradientCodec:
-        """Returns a codec for the blocks with the given indices, with a copy of their state."""
-        part = copy(self)
-        part.residual = self.residual.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
-        part.sizes = self.sizes.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
-        part.entries = len(part.sizes)
-        return part
+def dense_tiling(bucket: Bucket, pieces: int | None = None) -> Tiling:
+    """Returns the tiles of a bucket's first pieces, by default of all."""
+    shapes = [piece.shape for piece in bucket.pieces]
+    segments = (
+        Segment(index, 0, shape.entries, shape.columns if shape.rows > 1 else 1)
+        for index, shape in enumerate(shapes[:pieces])
+    )
+    return Tiling.of([shape.entries for shape in shapes], segments)
 
-    def encode(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor | None:
-        """Returns the body of u = factor * gradient + residual. The codec does not change.
 
-        Args:
-            gradient: (entries,) float32; it is overwritten with u, which `apply` needs.
-            bits: one of `BITS`; it may differ from step to step.
-            factor: multiplies the gradient, such as the number of tokens divided by the loss scale.
+class DenseCodec:
+    """Rounds each element of a bucket by itself.
 
-        Returns:
-            (encoded_bytes,) uint8 on the device, or None if an element of u is not finite. An
-            element above 2**96 may count as not finite, too.
-        """
-        body = self.encode_marked(gradient, bits, factor)
-        return None if self.has_overflow(body).item() else body
+    Args:
+        bucket: holds the residuals.
+        tiling: the tiles that are encoded, in the order of the body.
+        bits: the number of bits per element.
 
-    def encode_marked(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor:
-        """Like `encode`, but marks an overflow in the body, which avoids a device sync."""
-        self._check_arguments(gradient, bits, factor)
-        encode = kernels.active(self.device).encode_gradient
-        return encode(gradient.detach(), self.residual, self.sizes, bits, factor)
+    Attributes:
+        blocks: the number of blocks in a body.
+        cuts: the blocks at which a body can be divided among owners, with both its ends.
+    """
 
-    def has_overflow(self, body: Tensor) -> Tensor:
-        """Returns whether a body from `encode_marked` has overflowed, as a bool on its device."""
-        return form.has_overflow(body, form.blocks_of(self.entries))
+    def __init__(self, bucket: Bucket, tiling: Tiling, bits: int) -> None:
+        self.bits = bits
+        self.blocks = tiling.blocks
+        self.cuts = tiling.cuts
+        self._bucket = bucket
+        self._tiling = tiling
+        self._part = lru_cache(MAX_CACHED_PARTS)(tiling.part)
 
-    def check(self, body: Tensor, bits: int) -> None:
-        """Validates a received body, on any device. A valid body decodes to finite numbers.
+    def encode(self, gradient: BucketGradient, step: int) -> Tensor:
+        """Returns the body of u, in which an overflow is marked. `step` seeds random numbers."""
+        pending = _pending(self._bucket, self._tiling, gradient)
+        return _encode(self._bucket, pending, self.bits)
 
-        Raises:
-            FrameError: the body has the wrong size, or an invalid scale.
-        """
-        self._check_size(body, bits)
-        scales = form.scales_of(body, self.entries)
-        is_invalid = (scales.clamp(form.LEAST_SCALE, form.MOST_SCALE) != scales) & (scales != 0)
-        if is_invalid.any():
-            index = int(is_invalid.nonzero()[0])
-            raise FrameError(
-                f"block {index // 2} of a gradient's body has the scale "
-                f"{scales.view(torch.bfloat16)[index].item():g}, but a scale is 0 or lies between "
-                "2**-96 and 2**100: the body is damaged, and must not be applied"
-            )
+    def encode_sum(
+        self, gradient: BucketGradient, step: int, blocks: range, addends: Sequence[Sections]
+    ) -> Tensor:
+        """Returns the body of the sum of some blocks of u and of other machines' bodies."""
+        pending = _pending(self._bucket, self._part(blocks), gradient, addends)
+        return _encode(self._bucket, pending, self.bits)
 
     def apply(
-        self, gradient: Tensor, bodies: Sequence[Tensor], bits: int, local_index: int | None,
-        factor: float = 1.0, *, skip: Tensor | None = None,
-    ) -> None:  # fmt: skip
-        """Overwrites the gradient with factor * the sum of the bodies, and updates the state.
+        self,
+        gradient: BucketGradient,
+        bodies: Sequence[Sections],
+        local_index: int | None,
+        scaling: MeanScaling,
+    ) -> None:
+        """Overwrites the gradient with the scaled sum of the bodies, and updates the residuals.
 
         Args:
-            gradient: (entries,) float32, which holds u from `encode`; anything if
-                `local_index` is None.
-            bodies: one or more, on the device, in the same order on all workers. Each is from
-                this worker's `encode`, or has passed `check`.
-            bits: the number of bits per element with which all bodies were encoded.
-            local_index: the index of this worker's body in `bodies`. If None, the worker has sent
-                no body, and its residual does not change.
-            factor: multiplies the sum, such as 1 / total tokens. It must be equal on all workers.
-            skip: one bool on the device, for bodies of `encode_marked`. If it is set, the gradient
-                becomes NaN, and the codec does not change.
-
-        Raises:
-            FrameError: a body has the wrong size; nothing has changed.
+            gradient: as it was encoded. A piece without a gradient keeps its residual.
+            bodies: in the same order on all machines.
+            local_index: the index of this machine's body; if None, no residual changes.
+            scaling: turns the sum into the mean.
         """
-        self._check_arguments(gradient, bits, factor)
-        if not bodies:
-            raise ConfigError("GradientCodec: bodies is empty; pass at least one, or skip the step")
-        if local_index is not None and not (
-            type(local_index) is int and 0 <= local_index < len(bodies)
-        ):
-            whole(self, "local_index", local_index, 0, len(bodies) - 1)
-        for body in bodies:
-            self._check_size(body, bits)
-            if body.device != self.device:
-                self._refuse_device("a body", body)
-        vectors = gradient.detach(), self.residual, self.sizes
-        body_index = -1 if local_index is None else local_index
-        flag = self.never if skip is None else skip.view(1)
-        kernels.active(self.device).apply_gradients(vectors, bodies, bits, body_index, factor, flag)
+        sent = None if local_index is None else bodies[local_index]
+        pending = _pending(self._bucket, self._tiling, gradient)
+        apply = kernels.active(self._bucket.device).apply_gradients
+        apply(pending, sent, bodies, self.bits, scaling)
 
-    def apply_decoded(self, total: Tensor, factor: float, skip: Tensor | None = None) -> None:
-        """Like `apply`, for a sum that is decoded already. The residual does not change."""
-        self._check_arguments(total, max(BITS), factor)
-        vectors = total, self.residual, self.sizes
-        flag = self.never if skip is None else skip.view(1)
-        kernels.active(self.device).apply_gradients(vectors, [], max(BITS), -1, factor, flag)
-
-    def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
-        """Adds the bodies of other workers to u, and returns the marked body of that sum.
-
-        The codec does not change. The owner of a shard uses this together with `keep_error`.
-        """
-        total = torch.zeros_like(u)
-        if bodies:
-            self._with_scratch_sizes().apply(total, bodies, bits, None)
-        body = kernels.active(self.device).encode_gradient(total, u, self.sizes, bits, 1.0)
-        u.copy_(total)
-        return body
-
-    def keep_error(self, u: Tensor, body: Tensor, bits: int, skip: Tensor | None = None) -> None:
-        """Sets the residual to u - decode(body), and overwrites u. The sizes do not change."""
-        self._with_scratch_sizes().apply(u, [body], bits, 0, skip=skip)
-
-    def _with_scratch_sizes(self) -> GradientCodec:
-        """Returns a codec with a scratch copy of the sizes, which only the mean may update."""
-        scratch = copy(self)
-        scratch.sizes = self.sizes.clone()
-        return scratch
-
-    def state_dict(self) -> dict[str, Tensor]:
-        """Returns the residual and the sizes; as in torch, they are not copied."""
-        return {"residual": self.residual, "sizes": self.sizes}
-
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Copies a state that `state_dict` has returned, from any device.
-
-        Raises:
-            ConfigError: the state does not fit this codec; nothing has changed.
-        """
-        check_state(state, self.entries, "GradientCodec")
-        self.residual.copy_(state["residual"])
-        self.sizes.copy_(state["sizes"])
-
-    def _check_arguments(self, gradient: Tensor, bits: int, factor: float) -> None:
-        # This runs for each bucket in each step, so typical arguments skip the general checks.
-        if type(bits) is not int or bits not in BITS:
-            check_bits(self, bits)
-        if type(factor) is not float or not -host.LARGEST <= factor <= host.LARGEST:
-            in_range(self, "factor", factor, -host.LARGEST, host.LARGEST)
-        if not _is_vector(gradient, torch.float32, self.entries):
-            raise ConfigError(
-                f"GradientCodec: the gradient is {_described(gradient)}; copy it into a contiguous "
-                f"buffer of ({self.entries},) torch.float32"
-            )
-        if gradient.device != self.device:
-            self._refuse_device("the gradient", gradient)
-
-    def _refuse_device(self, name: str, tensor: Tensor) -> NoReturn:
-        raise ConfigError(f"GradientCodec: {name} is on {tensor.device}; move it to {self.device}")
-
-    def _check_size(self, body: Tensor, bits: int) -> None:
-        expected = encoded_bytes(self.entries, bits)
-        if not _is_vector(body, torch.uint8, expected):
-            raise FrameError(
-                f"a gradient's body is {_described(body)}, but {self.entries} elements of {bits} "
-                f"bits take {expected} contiguous bytes: all workers must train the same "
-                "parameters, with the same bits"
-            )
+    def apply_sum(
+        self, gradient: BucketGradient, total: Sections, own: Contributed, scaling: MeanScaling
+    ) -> None:
+        """Like `apply`, given the sums of all owners. The residuals keep both roundings' errors."""
+        apply = kernels.active(self._bucket.device).apply_gradients
+        for blocks in range(own.owned.start), range(own.owned.stop, self.blocks):
+            if blocks:
+                pending = _pending(self._bucket, self._part(blocks), gradient)
+                sent = None if own.body is None else own.body.part(self.bits, blocks)
+                apply(pending, sent, [total.part(self.bits, blocks)], self.bits, scaling)
+        if own.owned:
+            pending = _pending(self._bucket, self._part(own.owned), gradient, own.addends)
+            sent = total.part(self.bits, own.owned)
+            apply(pending, sent, [sent], self.bits, scaling)
 
 
-def check_bits(owner: object, bits: int) -> None:
-    """Raises a ConfigError unless bits is one of `BITS`."""
-    one_of(owner, "bits", bits, BITS)
-    whole(owner, "bits", bits, min(BITS), max(BITS))  # 4.0 is equal to 4.
+class LowRankCodec:
+    """Sends a bucket's matrices as low-rank factors. See `DenseCodec` for the methods.
+
+    A call needs up to two float32 copies of the matrices, and frees them before it returns.
+
+    Args:
+        bucket: holds the residuals.
+        budget: decides how each tensor is sent.
+    """
+
+    bits = FACTOR_BITS
+
+    def __init__(self, bucket: Bucket, budget: Budget) -> None:
+        shapes = [piece.shape for piece in bucket.pieces]
+        rounded = sum(map(budget.is_dense, shapes))
+        self._bucket = bucket
+        self._layout = BucketLayout.of(shapes, budget)
+        self._dense = DenseCodec(bucket, dense_tiling(bucket, rounded), FACTOR_BITS)
+        segments = [Segment(index, 0, shape.entries) for index, shape in enumerate(shapes)]
+        self._matrices = Tiling.of([shape.entries for shape in shapes], segments[rounded:])
+        self._window = lru_cache(MAX_CACHED_PARTS)(self._matrices.around)
+        self._numbers = lru_cache(MAX_CACHED_PARTS)(_tiling_of_vector)
+        self.blocks = self._layout.blocks
+        self.cuts = [*self._dense.cuts, *self._layout.tile_ends()]
+
+    def encode(self, gradient: BucketGradient, step: int) -> Tensor:
+        return self.encode_sum(gradient, step, range(self.blocks), ())
+
+    def encode_sum(
+        self, gradient: BucketGradient, step: int, blocks: range, addends: Sequence[Sections]
+    ) -> Tensor:
+        shard = self._layout.shard(blocks)
+        dense_addends, tile_addends = self._split(addends, len(shard.dense))
+        bodies = []
+        if shard.dense:
+            bodies.append(self._dense.encode_sum(gradient, step, shard.dense, dense_addends))
+        if shard.stacks:
+            bodies.append(self._encode_tiles(gradient, step, shard.stacks, tile_addends))
+        if len(bodies) == 1:
+            return bodies[0]
+        codes, scales = zip(*(sections_of(body, FACTOR_BITS) for body in bodies), strict=True)
+        return torch.cat([*codes, *scales])
+
+    def apply(
+        self,
+        gradient: BucketGradient,
+        bodies: Sequence[Sections],
+        local_index: int | None,
+        scaling: MeanScaling,
+    ) -> None:
+        dense_bodies, tile_bodies = self._split(bodies, self._dense.blocks)
+        if self._dense.blocks:
+            self._dense.apply(gradient, dense_bodies, local_index, scaling)
+        if self._layout.stacks:
+            matrices = [self._matrices_of(body) for body in tile_bodies]
+            sent = None if local_index is None else matrices[local_index]
+            self._apply_matrices(gradient, sent, matrices, scaling)
+
+    def apply_sum(
+        self, gradient: BucketGradient, total: Sections, own: Contributed, scaling: MeanScaling
+    ) -> None:
+        shard = self._layout.shard(own.owned)
+        dense_addends, tile_addends = self._split(own.addends, len(shard.dense))
+        (dense_total,), (tile_total,) = self._split([total], self._dense.blocks)
+        if self._dense.blocks:
+            dense_own = Contributed(own.body, shard.dense or range(0), dense_addends)
+            self._dense.apply_sum(gradient, dense_total, dense_own, scaling)
+        if not self._layout.stacks:
+            return
+        sums = self._matrices_of(tile_total)
+        if own.body is None:
+            sent = self._matrices_of(None)
+        else:
+            sent = self._matrices_of(self._split([own.body], self._dense.blocks)[1][0])
+        # An owner has sent the sum, less what the others have contributed to it.
+        for stack in shard.stacks:
+            sent.copy_stack(sums, stack)
+        self._add(tile_addends, shard.stacks, sent, -1)
+        self._apply_matrices(gradient, sent, [sums], scaling)
+
+    def _encode_tiles(
+        self,
+        gradient: BucketGradient,
+        step: int,
+        stacks: Sequence[Stack],
+        addends: Sequence[Sections],
+    ) -> Tensor:
+        device = self._bucket.device
+        gather = kernels.active(device).gather_gradient
+        first, tiling = self._window(range(stacks[0].start // BLOCK, blocks_of(stacks[-1].stop)))
+        u = MatrixCopy(*gather(_pending(self._bucket, tiling, gradient)), BLOCK * first)
+        self._add(addends, stacks, u, 1)
+        numbers = host.zeros(BLOCK * sum(stack.blocks for stack in stacks), device)
+        random = torch.Generator(device).manual_seed(step)
+        with self._in_float32():
+            for tiles, tile_numbers in _by_stack(stacks, numbers):
+                tiles.encode(u, tile_numbers, random)
+        pending = PendingGradient(self._numbers(len(numbers)), [numbers], [None])
+        return _encode(self._bucket, pending, FACTOR_BITS)
+
+    def _add(
+        self, bodies: Sequence[Sections], stacks: Sequence[Stack], u: MatrixCopy, sign: int
+    ) -> None:
+        """Adds the tiles of some bodies to `u`, or subtracts them."""
+        for body in bodies if stacks else ():
+            with self._in_float32():
+                for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body)):
+                    tiles.add(tile_numbers, u, sign)
+
+    def _matrices_of(self, body: Sections | None) -> MatrixCopy:
+        """Decodes all tiles of a body; None stands for zeros."""
+        blocks, device = self._matrices.blocks, self._bucket.device
+        numbers = host.empty(BLOCK * blocks, device=device)
+        matrices = MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
+        if body is None:
+            numbers.zero_()
+            return matrices
+        with self._in_float32():
+            for tiles, tile_numbers in _by_stack(self._layout.stacks, self._dequantize(body)):
+                tiles.write(tile_numbers, matrices)
+        return matrices
+
+    def _apply_matrices(
+        self,
+        gradient: BucketGradient,
+        sent: MatrixCopy | None,
+        terms: Sequence[MatrixCopy],
+        scaling: MeanScaling,
+    ) -> None:
+        bodies = {id(each): Sections.of_floats(*each[:2]) for each in (*terms, sent) if each}
+        pending = _pending(self._bucket, self._matrices, gradient)
+        apply = kernels.active(self._bucket.device).apply_gradients
+        summed = [bodies[id(term)] for term in terms]
+        apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
+
+    def _dequantize(self, body: Sections) -> Tensor:
+        numbers = host.empty(8 * len(body.codes) // FACTOR_BITS, device=self._bucket.device)
+        pending = PendingGradient(self._numbers(len(numbers)), [numbers], [None])
+        apply = kernels.active(self._bucket.device).apply_gradients
+        apply(pending, None, [body], FACTOR_BITS, MeanScaling(1.0))
+        return numbers
+
+    def _split(
+        self, bodies: Sequence[Sections], dense_blocks: int
+    ) -> tuple[list[Sections], list[Sections]]:
+        """Returns the parts of some bodies that hold rounded tensors, and those with tiles."""
+        return (
+            [body.part(FACTOR_BITS, range(dense_blocks)) for body in bodies],
+            [body.part(FACTOR_BITS, range(dense_blocks, self.blocks)) for body in bodies],
+        )
+
+    def _in_float32(self) -> torch.autocast:
+        """Disables autocast, which may surround a backward pass and would round the products."""
+        return torch.autocast(self._bucket.device.type, enabled=False)
 
 
-def check_state(state: Mapping[str, Tensor], entries: int, owner: str) -> None:
-    """Raises a ConfigError unless a stored state has a valid residual and sizes of that length."""
-    for name, minimum in (("residual", -host.LARGEST), ("sizes", 0.0)):
-        vector = state.get(name)
-        if vector is None or not _is_vector(vector, torch.float32, entries):
-            raise ConfigError(
-                f"{owner}: the stored {name!r} is {_described(vector)}, not ({entries},) "
-                "torch.float32; load a state that was saved with the same parameters"
-            )
-        low, high = (bound.item() for bound in torch.aminmax(vector))
-        if not minimum <= low <= high <= host.LARGEST:
-            raise ConfigError(
-                f"{owner}: the stored {name!r} has values from {low:g} to {high:g}, so it is "
-                "damaged; load an earlier state, or continue without one"
-            )
+BucketCodec = DenseCodec | LowRankCodec
 
 
-def _is_vector(value: object, dtype: torch.dtype, length: int) -> bool:
-    if not isinstance(value, Tensor):
-        return False
-    return value.dtype == dtype and value.shape == (length,) and value.is_contiguous()
+def _pending(
+    bucket: Bucket, tiling: Tiling, gradient: BucketGradient, addends: Sequence[Sections] = ()
+) -> PendingGradient:
+    return PendingGradient(tiling, gradient.tensors, bucket.residuals, gradient.factor, addends)
 
 
-def _described(value: object) -> str:
-    if not isinstance(value, Tensor):
-        return "missing" if value is None else f"a {type(value).__name__}"
-    gaps = "" if value.is_contiguous() else " with gaps"
-    return f"{tuple(value.shape)} {value.dtype}{gaps}"
+def _encode(bucket: Bucket, pending: PendingGradient, bits: int) -> Tensor:
+    return kernels.active(bucket.device).encode_gradient(pending, bits, bucket.is_unbiased)
+
+
+def _tiling_of_vector(entries: int) -> Tiling:
+    return Tiling.of([entries], [Segment(0, 0, entries)])
+
+
+def _by_stack(
+    stacks: Sequence[Stack], numbers: Tensor
+) -> Iterator[tuple[FactoredTiles | TableRows, Tensor]]:
+    """Yields the compressor of each stack, and a (tiles, tile_numbers) view of its numbers."""
+    parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks])
+    for stack, part in zip(stacks, parts, strict=True):
+        tiles = (TableRows if stack.shape.is_table else FactoredTiles)(stack)
+        yield tiles, part.view(stack.tiles, -1)[:, : stack.tile_numbers]

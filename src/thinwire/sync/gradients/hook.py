@@ -10,15 +10,16 @@ So all stages run during the backward pass, and on a GPU in a stream of their ow
 applied after the last bucket, since an overflow in any bucket must leave all state as it was.
 
 Cost: with N machines, each link carries 2 (N - 1) / N compressed gradients in each direction.
-Memory: 12 bytes for each parameter, and up to four *bodies* (encoded gradients) during a step.
+Memory: 2 bytes for each parameter on a machine's first rank. A step adds two *bodies* (encoded
+gradients), or four with three or more machines. The gradients stay in DDP's buckets.
 """
 
 # No `from __future__ import annotations`: DDP compares a hook's annotations with the classes.
 
+import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import accumulate
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -29,38 +30,22 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.base import host
-from thinwire.base.arguments import whole
-from thinwire.base.private_apis.torch import ignored_by_ddp, is_compiled_whole
+from thinwire.base.private_apis.torch import ignored_by_ddp, is_compiled_whole, norm_each
 from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
-from thinwire.kernels.gradient_format import blocks_of
-from thinwire.sync.gradients.bucket import DenseBucket, LowRankBucket
-from thinwire.sync.gradients.codec import check_state
-from thinwire.sync.gradients.collectives import (
-    BlockOwners,
-    BlockReduction,
-    BucketReduction,
-    Swap,
-    TileReduction,
-)
-from thinwire.sync.gradients.layout import (
-    BucketLayout,
-    Budget,
-    assign_tiles,
-    buffer_order,
-    shapes_of,
-)
+from thinwire.kernels.gradient_tiles import Factor, MeanScaling
+from thinwire.sync.gradients.bucket import RESIDUAL_DTYPE, Bucket, new_residuals
+from thinwire.sync.gradients.collectives import BucketReduction, ShardReduction
+from thinwire.sync.gradients.hook_buckets import SenderBucket
+from thinwire.sync.gradients.hook_state import StoredState
+from thinwire.sync.gradients.layout import Budget, shapes_of
 from thinwire.sync.gradients.machines import RankGroups, machine_id, rank_groups
-from thinwire.sync.gradients.padded import PaddedGradients, TensorFeedback
-from thinwire.sync.gradients.widths import (
-    WIDTHS,
-    checked_width,
-    is_low_rank,
-    width_of_step,
-)
+from thinwire.sync.gradients.partition import MAX_BUCKET, partition
+from thinwire.sync.gradients.scales import needs_unbiased_scale
+from thinwire.sync.gradients.widths import WIDTHS, checked_width, is_low_rank, width_of_step
 
-STATE_FORMAT = 1
-"""The format of `GradientHookState.state_dict`."""
+PROTOCOL = 2
+"""Ranks train together only if this number is equal. Raise it if bodies or collectives change."""
 _HAS_NO_BUCKETS = (
     'with optimize_ddp="python_reducer", DDP has no gradient buckets; leave that setting of '
     "torch.compile at its default"
@@ -72,34 +57,32 @@ class _Bucket(NamedTuple):
 
     Args:
         names: the names of the bucket's parameters, in DDP's order.
-        padded: the bucket's buffer and codec.
-        layout: how the bucket is sent at a low-rank width.
-        owners: the rank that sums each block at a dense width; None if the senders swap bodies.
+        parts: the buckets in which they are encoded; none on a rank that does not send.
     """
 
     names: list[str]
-    padded: PaddedGradients
-    layout: BucketLayout
-    owners: BlockOwners | None
+    parts: list[SenderBucket]
 
 
 @dataclass
 class _SentBucket:
-    """A bucket that is being reduced in the current step.
+    """One of DDP's buckets that is being reduced in the current step.
 
     Args:
-        bucket: the bucket's persistent state, which includes its float32 buffer.
+        parts: see `_Bucket`.
         buffer, gradients: DDP's buffer, and the views of it.
         result: the future that DDP waits for.
-        reduction: None until the bucket is encoded, and on a rank that does not send.
+        factor: turns the buffer into the unscaled sum of this machine's gradients.
+        reductions: one for each part, once the bucket is encoded.
         norms: the norm of each gradient, if unused parameters must be found.
     """
 
-    bucket: _Bucket
+    parts: list[SenderBucket]
     buffer: Tensor
     gradients: list[Tensor]
     result: Future[Tensor]
-    reduction: BucketReduction | None = None
+    factor: Factor = 1.0
+    reductions: list[BucketReduction] = field(default_factory=list)
     norms: Tensor | None = None
 
 
@@ -108,8 +91,8 @@ class _RankInfo(NamedTuple):
 
     Args:
         width: the index of the rank's bits in `WIDTHS`.
-        steps, tensors: the number of steps and of tensors in the rank's loaded state.
-        checksum: a checksum of that state's sizes.
+        steps, tensors: the number of steps and of residuals in the rank's loaded state.
+        protocol: the rank's `PROTOCOL`.
         machine: the rank's `machine_id`.
         token: a random number, to name new process groups.
     """
@@ -117,7 +100,7 @@ class _RankInfo(NamedTuple):
     width: int
     steps: int
     tensors: int
-    checksum: int
+    protocol: int
     machine: int
     token: int
 
@@ -129,10 +112,13 @@ class GradientHookState:
         model: the `DistributedDataParallel` model, or the module that it wraps.
         process_group: DDP's process group. Defaults to the group of `model` if it has one, and
             otherwise to the default group.
-        bits: the bits for each element of a gradient, the same on all ranks: 16, 8, 4 or 2, or
-            1, 0.5 or 0.25 to send matrices as low-rank factors.
+        bits: the bits for each element of a gradient, the same on all ranks: 16, 8, 4, 3 or 2,
+            or 1, 0.5 or 0.25 to send matrices as low-rank factors.
         scaler: the `torch.amp.GradScaler` that scales the loss, if there is one. The residual is
             kept without that scale, so it stays right when the scale changes.
+        optimizer: the optimizer of the model. With Adam or one of its variants, the hook then
+            rounds in a way that costs less loss at 4 bits or fewer. Otherwise it rounds as SGD
+            needs.
 
     Raises:
         ConfigError: an argument is wrong, or the hook does not support this model.
@@ -144,9 +130,11 @@ class GradientHookState:
         process_group: dist.ProcessGroup | None = None,
         bits: float = 4,
         scaler: torch.amp.GradScaler | None = None,
+        optimizer: torch.optim.Optimizer | None = None,
     ) -> None:
         self._bits = checked_width("GradientHookState: bits", bits)
-        _check_arguments(model, process_group, scaler)
+        _check_arguments(model, process_group, scaler, optimizer)
+        self._is_unbiased = needs_unbiased_scale([optimizer])
         self._may_have_unused = bool(getattr(model, "find_unused_parameters", False))
         if isinstance(model, DistributedDataParallel):
             process_group = model.process_group
@@ -155,15 +143,16 @@ class GradientHookState:
         self._scaler = scaler
         self._params = dict(model.named_parameters())
         self._names = {id(param): name for name, param in self._params.items()}
+        self._numbers = {name: number for number, name in enumerate(self._params)}
         # Keyed by name, since DDP assigns the parameters to new buckets after the first step.
-        self._feedback: dict[str, TensorFeedback] = {}
+        self._residuals: dict[str, Tensor] = {}
         self._buckets: dict[int, _Bucket] = {}
         shapes = shapes_of(self._params.values(), [model])
         self._shapes = dict(zip(self._params, shapes, strict=True))
         ignored = ignored_by_ddp(model)
         trained = (name for name, param in self._params.items() if param.requires_grad)
-        reduced = [self._shapes[name] for name in trained if name not in ignored]
-        self._budget = Budget.of(reduced, min(1, self._bits))
+        self._reduced = [name for name in trained if name not in ignored]
+        self._budget = Budget.of([self._shapes[name] for name in self._reduced], min(1, self._bits))
         self._steps = 0
         # These two attributes are set in the first step.
         self._groups = RankGroups(None, None)
@@ -176,14 +165,7 @@ class GradientHookState:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this rank's state on the CPU, which loads with `weights_only=True`."""
-        tensors = {
-            name: {
-                key: vector.to(host.CPU, copy=True) for key, vector in feedback._asdict().items()
-            }
-            for name, feedback in self._feedback.items()
-        }
-        rank = dist.get_rank(self._group)
-        return {"format": STATE_FORMAT, "rank": rank, "steps": self._steps, "tensors": tensors}
+        return StoredState(self._steps, self._residuals).to_dict(dist.get_rank(self._group))
 
     def load_state_dict(self, state: Mapping[str, Any], residual: bool = True) -> None:
         """Loads a state that `state_dict` has returned. All ranks must load the same step.
@@ -196,48 +178,18 @@ class GradientHookState:
         Raises:
             ConfigError: the state is from another rank or model, or damaged; nothing has changed.
         """
-        self._check_stored(state, residual)
+        rank = dist.get_rank(self._group) if residual else None
+        self._steps, self._residuals = StoredState.from_dict(state, self._params, rank)
         self._buckets.clear()
-        self._steps = state.get("steps", 0)
-        self._feedback = {}
-        for name, stored in state["tensors"].items():
-            sizes = stored["sizes"].clone()
-            loaded_residual = stored["residual"].clone() if residual else torch.zeros_like(sizes)
-            self._feedback[name] = TensorFeedback(loaded_residual, sizes)
-
-    def _check_stored(self, state: Mapping[str, Any], residual: bool) -> None:
-        stored_format = state.get("format") if isinstance(state, Mapping) else None
-        if stored_format != STATE_FORMAT or not {"rank", "tensors"} <= state.keys():
-            raise ConfigError(
-                f"GradientHookState: the state has the format {stored_format!r}, or lacks a part; "
-                f"load what `state_dict()` has returned, whose format is {STATE_FORMAT}"
-            )
-        whole("GradientHookState", "the state's steps", state.get("steps", 0), 0, 1 << 62)
-        rank = dist.get_rank(self._group)
-        if residual and state["rank"] != rank:
-            raise ConfigError(
-                f"GradientHookState: rank {rank} was given the state of rank {state['rank']}, but "
-                "each has its own residual; save a state on every rank, or load with "
-                "`residual=False`"
-            )
-        for name, stored in state["tensors"].items():
-            if name not in self._params:
-                raise ConfigError(
-                    f"GradientHookState: the state has {name!r}, which this model lacks; load a "
-                    "state that was saved with the same model"
-                )
-            check_state(stored, self._params[name].numel(), f"GradientHookState, at {name!r}")
 
     def _send(self, ddp_bucket: GradBucket) -> Future[Tensor]:
         buffer = ddp_bucket.buffer()
         if ddp_bucket.index() == 0:
             self._begin_step(buffer.device)
         bucket = self._bucket_for(ddp_bucket)
-        gradients = ddp_bucket.gradients()
-        bucket.padded.read(gradients)
         # With its device, a future makes DDP's stream wait for the stream that completes it.
         result: Future[Tensor] = Future(devices=None if buffer.is_cpu else [buffer.device])
-        self._sent.append(sent := _SentBucket(bucket, buffer, gradients, result))
+        self._sent.append(sent := _SentBucket(bucket.parts, buffer, ddp_bucket.gradients(), result))
         self._stages.append(self._run_stages(sent))
         self._side.follow()
         with self._side():
@@ -269,77 +221,69 @@ class GradientHookState:
     def _run_stages(self, sent: _SentBucket) -> Iterator[None]:
         """Sends a bucket, and yields wherever its next stage would wait for other ranks."""
         local, senders = self._groups
-        padded = sent.bucket.padded
         if self._loss_scale is not None:
-            padded.vector.div_(self._loss_scale)
+            sent.factor = self._loss_scale.reciprocal()
         if self._may_have_unused and is_low_rank(self._bits):
-            sent.norms = padded.norms()
+            sent.norms = norm_each(sent.gradients)
         if local is not None:
+            if sent.buffer.dtype == torch.float16:  # The sum could overflow.
+                sent.buffer.div_(local.size())
+                sent.factor = sent.factor * local.size()
             first = dist.get_global_rank(local, 0)
-            work = dist.reduce(padded.vector, first, group=local, async_op=True)
+            work = dist.reduce(sent.buffer, first, group=local, async_op=True)
             yield
             work.wait()
         elif senders is not None and senders.size() < dist.get_world_size(self._group):
             yield  # A machine with one rank must begin its collectives when the others do.
-        if senders is not None:
-            sent.reduction = self._encode(sent.bucket, senders)
-            yield
-            sent.reduction.sum_shard()
-
-    def _encode(self, bucket: _Bucket, senders: dist.ProcessGroup) -> BucketReduction:
-        u, codec = bucket.padded.vector, bucket.padded.codec
         bits = width_of_step(self._bits, self._steps)
-        if is_low_rank(bits):
-            factored = LowRankBucket(u, codec, bucket.layout, self._steps)
-            if bucket.owners is None:
-                return Swap(factored, factored.encode(1.0), senders)
-            shards = assign_tiles(bucket.layout, self._owner_loads)
-            return TileReduction(factored, factored.encode(1.0), senders, shards)
-        dense = DenseBucket(u, codec, int(bits))
-        if bucket.owners is None:
-            return Swap(dense, dense.encode(1.0), senders)
-        return BlockReduction(dense, dense.encode(1.0), senders, bucket.owners)
+        for part in sent.parts:
+            gradient = part.read(sent.gradients, sent.factor)
+            sent.reductions.append(part.send(gradient, bits, self._steps, self._owner_loads))
+        yield
+        for part, reduction in zip(sent.parts, sent.reductions, strict=True):
+            if isinstance(reduction, ShardReduction):
+                reduction.sum_shard(part.read(sent.gradients, sent.factor), self._steps)
 
     def _average(self) -> None:
-        """Completes all buckets, and leaves their means in their float32 buffers."""
+        """Completes all buckets, and writes their means into DDP's buffers."""
         while self._stages:
             self._advance_buckets()
-        local, senders = self._groups
-        reductions = [sent.reduction for sent in self._sent if sent.reduction is not None]
-        if senders is not None:
-            skip = torch.stack(
-                [mark for reduction in reductions for mark in reduction.wait()]
-            ).any()
-            for reduction in reductions:
-                reduction.apply(1 / dist.get_world_size(self._group), skip)
-        if local is not None:
-            self._share_means(local)
-        if self._sent[0].norms is not None:
-            self._keep_unused_residuals()
+        marks = [mark for sent in self._sent for each in sent.reductions for mark in each.wait()]
+        unused = self._find_unused()
+        if marks:
+            overflows = torch.stack(marks).any()
+            scale = self._loss_scale
+            scale = overflows.new_ones(1, dtype=torch.float32) if scale is None else scale
+            scale = scale.masked_fill(overflows, math.nan)
+            scaling = MeanScaling(1 / dist.get_world_size(self._group), scale)
+            for sent, is_unused in zip(self._sent, unused, strict=True):
+                self._apply(sent, scaling, overflows, is_unused)
+        if (local := self._groups.local) is not None:
+            for sent in self._sent:
+                dist.broadcast(sent.buffer, dist.get_global_rank(local, 0), local)
 
-    def _share_means(self, local: dist.ProcessGroup) -> None:
-        """Broadcasts the means from a machine's first rank to its other ranks."""
-        for sent in self._sent:
-            padded = sent.bucket.padded
-            dist.broadcast(padded.vector, dist.get_global_rank(local, 0), local)
-            if sent.reduction is None:
-                # Keep the sizes equal to the senders', so that this rank's state loads on any rank.
-                padded.codec.apply_decoded(padded.vector, 1.0, skip=padded.vector[:1].isnan())
+    def _find_unused(self) -> Sequence[Tensor | None]:
+        """Returns, for each bucket, which of its tensors no rank has a gradient for; or None.
 
-    def _keep_unused_residuals(self) -> None:
-        """Moves the means of unused parameters back into their residuals.
-
-        Such a mean consists of earlier gradients, and DDP would discard it.
+        At a low-rank width their mean would consist of earlier gradients, and DDP would discard it.
         """
-        norms = torch.cat([sent.norms for sent in self._sent if sent.norms is not None])
-        dist.all_reduce(norms, group=self._group)
-        is_skipped = self._sent[0].bucket.padded.vector[0].isnan()
-        is_unused = iter(norms.eq(0) & ~is_skipped)
-        senders = self._groups.senders
-        weight = 0.0 if senders is None else dist.get_world_size(self._group) / senders.size()
-        for sent in self._sent:
-            for index in range(len(sent.gradients)):
-                sent.bucket.padded.return_to_residual(index, weight, next(is_unused))
+        norms = [sent.norms for sent in self._sent if sent.norms is not None]
+        if not norms:
+            return [None] * len(self._sent)
+        total = torch.cat(norms)
+        dist.all_reduce(total, group=self._group)
+        return torch.split(total.eq(0), [len(each) for each in norms])
+
+    def _apply(
+        self, sent: _SentBucket, scaling: MeanScaling, overflows: Tensor, is_unused: Tensor | None
+    ) -> None:
+        for part, reduction in zip(sent.parts, sent.reductions, strict=True):
+            if is_unused is None:
+                skip = overflows.repeat(len(part.tensors))
+            else:
+                skip = is_unused[host.constant(part.tensors, is_unused.device)] | overflows
+            with part.bucket.writing(part.gradients(sent.gradients), sent.factor) as gradient:
+                reduction.apply(gradient, scaling._replace(skip=skip))
 
     def _finish_step(self) -> None:
         self._side.join()
@@ -347,44 +291,35 @@ class GradientHookState:
         buckets = self._sent
         self._sent = []
         for sent in buckets:
-            padded = sent.bucket.padded
-            if self._loss_scale is not None:
-                # Applied separately: the sizes must agree even if the ranks' scalers do not.
-                padded.vector.mul_(self._loss_scale)
-            padded.write(sent.gradients)
             sent.result.set_result(sent.buffer)
 
     def _bucket_for(self, ddp_bucket: GradBucket) -> _Bucket:
-        """Returns the `_Bucket` of a DDP bucket. A new one inherits its parameters' state."""
-        params = ddp_bucket.parameters()
-        names = [self._parameter_name(param) for param in params]
+        """Returns the `_Bucket` of a DDP bucket. A new one inherits its parameters' residuals."""
+        names = [self._parameter_name(param) for param in ddp_bucket.parameters()]
         bucket = self._buckets.get(ddp_bucket.index())
         if bucket is not None and bucket.names == names:
             return bucket
         _check_bucket(ddp_bucket.buffer(), names[0])
-        device = ddp_bucket.buffer().device
-        shapes = [self._shapes[name] for name in names]
-        order = buffer_order(shapes, range(len(names)))
-        padded = PaddedGradients([param.shape for param in params], device, order)
-        for name, new in zip(names, padded.feedback(), strict=True):
-            if (old := self._feedback.get(name)) is not None:
-                new.residual.copy_(old.residual)
-                new.sizes.copy_(old.sizes)
-            self._feedback[name] = new
         self._forget_buckets_with(names)
-        layout = BucketLayout.of([shapes[index] for index in order], self._budget)
-        owners = self._block_owners([names[index] for index in order], device)
-        bucket = self._buckets[ddp_bucket.index()] = _Bucket(names, padded, layout, owners)
+        parts = []
+        if (senders := self._groups.senders) is not None:
+            residuals = self._residuals_of(names, ddp_bucket.buffer().device)
+            numbers = [self._numbers[name] for name in names]
+            shapes = [self._shapes[name] for name in names]
+            # In its first step, DDP may put the whole model into one bucket.
+            for _, pieces in partition(shapes, least=MAX_BUCKET, most=MAX_BUCKET):
+                part = Bucket(pieces, residuals, self._is_unbiased)
+                parts.append(SenderBucket(part, numbers, self._budget, senders))
+        bucket = self._buckets[ddp_bucket.index()] = _Bucket(names, parts)
         return bucket
 
-    def _block_owners(self, names: Sequence[str], device: torch.device) -> BlockOwners | None:
-        senders = self._groups.senders
-        blocks = {name: blocks_of(param.numel()) for name, param in self._params.items()}
-        if senders is None or senders.size() < 3 or not any(blocks[name] for name in names):
-            return None
-        ends = dict(zip(blocks, accumulate(blocks.values()), strict=True))
-        numbers = [torch.arange(ends[n] - blocks[n], ends[n], device=host.CPU) for n in names]
-        return BlockOwners(torch.cat(numbers), senders.size(), device)
+    def _residuals_of(self, names: Sequence[str], device: torch.device) -> list[Tensor]:
+        """Returns the residuals of some parameters on a device, with zeros for new ones."""
+        new = [name for name in names if name not in self._residuals]
+        zeros = new_residuals([self._params[name].numel() for name in new], device)
+        self._residuals.update(zip(new, zeros, strict=True))
+        self._residuals.update((name, self._residuals[name].to(device)) for name in names)
+        return [self._residuals[name] for name in names]
 
     def _forget_buckets_with(self, names: Sequence[str]) -> None:
         moved = set(names)
@@ -407,13 +342,10 @@ class GradientHookState:
         """Groups the ranks by machine. Raises on all ranks if their bits or states differ."""
         group = self._group or dist.group.WORLD
         assert group is not None
-        checksum = sum(
-            int(feedback.sizes.view(torch.int32).sum()) for feedback in self._feedback.values()
-        )
         token = int.from_bytes(os.urandom(7), "little")
         local_info = _RankInfo(
-            WIDTHS.index(self._bits), self._steps, len(self._feedback), checksum % (1 << 63),
-            machine_id(), token,
+            WIDTHS.index(self._bits), self._steps, len(self._residuals), PROTOCOL, machine_id(),
+            token,
         )  # fmt: skip
         sent = host.ints(local_info).to(device)
         gathered = [torch.empty_like(sent) for _ in range(group.size())]
@@ -422,18 +354,18 @@ class GradientHookState:
         _check_ranks(ranks)
         self._groups = rank_groups(group, [info.machine for info in ranks], ranks[0].token)
         self._side = SideStream(device)
-        if self._groups.local is not None:
+        if self._groups.local is not None and any(info.tensors for info in ranks):
             self._add_up_residuals(self._groups.local, device)
 
     def _add_up_residuals(self, local: dist.ProcessGroup, device: torch.device) -> None:
         """Sums the loaded residuals of a machine's ranks on its first rank, the only sender."""
-        for name in sorted(self._feedback):
-            residual = self._feedback[name].residual
-            total = residual.to(device, copy=True)
+        for name in self._reduced:
+            total = host.zeros(self._params[name].numel(), device)
+            if name in self._residuals:
+                total.copy_(self._residuals.pop(name))
             dist.reduce(total, dist.get_global_rank(local, 0), group=local)
-            if self._groups.senders is None:
-                total.zero_()
-            residual.copy_(total)
+            if self._groups.senders is not None:
+                self._residuals[name] = total.to(RESIDUAL_DTYPE)
 
 
 def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor]:
@@ -460,13 +392,15 @@ def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor
     return state._send(bucket)
 
 
-def _check_arguments(model: object, group: object, scaler: object) -> None:
+def _check_arguments(model: object, group: object, scaler: object, optimizer: object) -> None:
     if not isinstance(model, nn.Module):
         problem = f"model is a {type(model).__name__}; give the DDP model as the first argument"
     elif not isinstance(group, dist.ProcessGroup | None):
         problem = f"process_group is {group!r}; give a ProcessGroup or None, and bits by name"
     elif not isinstance(scaler, torch.amp.GradScaler | None):
         problem = f"scaler is {scaler!r}; give a torch.amp.GradScaler or None"
+    elif not isinstance(optimizer, torch.optim.Optimizer | None):
+        problem = f"optimizer is {optimizer!r}; give a torch.optim.Optimizer or None"
     elif group is not None and group is not getattr(model, "process_group", group):
         problem = "process_group is not the group of the DDP model; leave it out"
     elif getattr(model, "skip_all_reduce_unused_params", False):
@@ -481,15 +415,20 @@ def _check_arguments(model: object, group: object, scaler: object) -> None:
 
 
 def _check_ranks(ranks: Sequence[_RankInfo]) -> None:
+    for rank, info in enumerate(ranks):
+        if info.protocol != PROTOCOL:
+            raise ConfigError(
+                f"gradient_hook: rank {rank} has a release of thinwire that compresses gradients "
+                "differently; install the same release on all machines"
+            )
     bits = [WIDTHS[info.width] for info in ranks]
     if len(set(bits)) > 1:
         raise ConfigError(
             f"gradient_hook: the ranks have different bits, {bits}; pass the same value on all "
             "ranks"
         )
-    states = [(info.steps, info.tensors, info.checksum) for info in ranks]
-    for rank, state in enumerate(states):
-        if state != states[0]:
+    for rank, info in enumerate(ranks):
+        if info.steps != ranks[0].steps:
             raise ConfigError(
                 f"gradient_hook: rank {rank} has loaded a different state from rank 0; load the "
                 "state of the same step on all ranks, or on none"

@@ -4,12 +4,12 @@
     a matrix, or a convolution's weight         is cut into tiles, each sent as two factors
     a large embedding table                     sends the rows that have changed most
 
-A *width* is a number of bits per element, and a *body* is an encoded bucket. A *tile* is a matrix,
-or some of its rows. A *cut* is a block at which a body can be split without dividing a tile.
+A *width* is a number of bits per element, and a *body* is an encoded bucket. A low-rank *tile* is a
+matrix, or some of its rows.
 
-All machines derive the same layout, so a body carries no description of itself. In a bucket's
-buffer the rounded tensors come first, and equal tiles follow each other. So a *stack* of tiles is
-one view, and one batched product serves all its layers.
+All machines derive the same layout, so a body carries no description of itself. In a bucket the
+rounded tensors come first, and equal tiles follow each other. So in a copy of the bucket's
+matrices, a *stack* of tiles is one view, and one batched product serves all its layers.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> li
     return [TensorShape.of(p.shape, id(p) in untied) for p in params]
 
 
-def buffer_order(shapes: Sequence[TensorShape], tensors: Iterable[int]) -> list[int]:
-    """Returns the indices of a bucket's tensors in the order of its buffer, for all widths."""
+def body_order(shapes: Sequence[TensorShape], tensors: Iterable[int]) -> list[int]:
+    """Returns the indices of a bucket's tensors in the order of its body, for all widths."""
     return sorted(tensors, key=lambda n: (shapes[n].is_matrix, shapes[n].entries, shapes[n]))
 
 
@@ -149,7 +149,7 @@ class Budget(NamedTuple):
 
 
 class Stack(NamedTuple):
-    """Equal tiles at equal distances in a bucket's buffer.
+    """Equal tiles at equal distances in a copy of a bucket's matrices.
 
     Args:
         start: the offset of the first tile.
@@ -183,19 +183,17 @@ class Stack(NamedTuple):
         """The number of blocks that all tiles take in a body."""
         return self.tiles * self.tile_blocks
 
-    def view(self, vector: Tensor) -> Tensor:
-        """Returns (tiles, rows, columns): the tiles within a vector of the bucket's length."""
-        rows, columns, _ = self.shape
-        sizes = self.tiles, rows, columns
-        strides = self.stride, columns, 1
-        return vector.as_strided(sizes, strides, int(vector.storage_offset()) + self.start)
+    @property
+    def stop(self) -> int:
+        """The offset at which the last tile ends."""
+        return self.start + (self.tiles - 1) * self.stride + self.shape.entries
 
 
 class BucketLayout(NamedTuple):
     """The layout of a bucket's body: the blocks of the rounded tensors, followed by the stacks.
 
     Args:
-        dense: the blocks of the buffer that are rounded element by element.
+        dense: the blocks that are rounded element by element.
         stacks: the tiles of all other tensors.
     """
 
@@ -204,51 +202,27 @@ class BucketLayout(NamedTuple):
 
     @staticmethod
     def of(shapes: Sequence[TensorShape], budget: Budget) -> BucketLayout:
-        """Returns the layout of some tensors that are in `buffer_order`."""
+        """Returns the layout of some tensors that are in `body_order`."""
         dense_blocks = sum(blocks_of(shape.entries) for shape in shapes if budget.is_dense(shape))
         stacks: list[Stack] = []
-        start = BLOCK * dense_blocks
+        start = 0
         for shape in (shape for shape in shapes if not budget.is_dense(shape)):
             _add_matrix(stacks, start, shape, budget)
             start += BLOCK * blocks_of(shape.entries)
-        # The buffer of tensors that are all empty has one block.
-        return BucketLayout(range(dense_blocks if start else 1), tuple(stacks))
-
-    @staticmethod
-    def of_piece(shape: TensorShape, entries: range, budget: Budget) -> BucketLayout:
-        """Returns the layout of a bucket that holds only a range of one large tensor's elements."""
-        if budget.is_dense(shape):
-            return BucketLayout(range(blocks_of(len(entries))), ())
-        rows = (min(entries.stop, shape.entries) - entries.start) // shape.columns
-        stacks: list[Stack] = []
-        _add_matrix(stacks, 0, shape._replace(rows=rows), budget)
-        return BucketLayout(range(0), tuple(stacks))
+        return BucketLayout(range(dense_blocks), tuple(stacks))
 
     @property
     def blocks(self) -> int:
         """The number of blocks in a body."""
         return len(self.dense) + sum(stack.blocks for stack in self.stacks)
 
-    def nearest_cut(self, block: float) -> int:
-        """Returns the cut nearest to `block`. A body can be split between owners at a cut."""
-        if block <= len(self.dense):
-            return max(0, round(block))
+    def tile_ends(self) -> Iterator[int]:
+        """Yields the block of a body at which each tile ends."""
         for first, stack in self._with_first_blocks():
-            if block <= first + stack.blocks:
-                return first + stack.tile_blocks * round((block - first) / stack.tile_blocks)
-        return self.blocks
-
-    def next_cut(self, cut: int) -> int:
-        """Returns the next cut after `cut`, or the end of the body."""
-        if cut < len(self.dense):
-            return cut + 1
-        for first, stack in self._with_first_blocks():
-            if cut < first + stack.blocks:
-                return cut + stack.tile_blocks
-        return self.blocks
+            yield from range(first + stack.tile_blocks, first + stack.blocks + 1, stack.tile_blocks)
 
     def shard(self, blocks: range) -> BucketLayout:
-        """Returns the layout of the part of a body between two cuts."""
+        """Returns the layout of the part of a body that divides no tile."""
         stacks = []
         for first, stack in self._with_first_blocks():
             begin = max(0, blocks.start - first) // stack.tile_blocks
@@ -287,31 +261,6 @@ def _rows_of_tile(rows: int, max_rows: int) -> int:
     return -(-rows // tiles)
 
 
-def assign_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
-    """Returns the blocks of a body that each owner sums. No tile has two owners.
-
-    Args:
-        layout: the bucket's layout.
-        loads: the number of blocks that each owner has in earlier buckets. It is updated in place.
-    """
-    shards = {}
-    owners = sorted(loads, key=lambda owner: (loads[owner], owner))
-    start = 0
-    for index, owner in enumerate(owners):
-        waiting = owners[index:]
-        even_load = (
-            sum(loads[waiting_owner] for waiting_owner in waiting) + layout.blocks - start
-        ) / len(waiting)
-        stop = layout.nearest_cut(start + even_load - loads[owner])
-        # The owner with the least load takes a tile even if that exceeds an even load.
-        stop = max(stop, layout.next_cut(start))
-        if stop > start:
-            shards[owner] = range(start, stop)
-            loads[owner] += stop - start
-        start = stop
-    return shards
-
-
 def fewest_bits(shapes: Sequence[TensorShape]) -> float:
     """Returns the narrowest width that a model reaches. Vectors and thin matrices limit that.
 
@@ -325,6 +274,6 @@ def fewest_bits(shapes: Sequence[TensorShape]) -> float:
 
 def planned_bits(shapes: Sequence[TensorShape], bits: float) -> float:
     """Returns an upper bound on the bits per element that a model takes at a low-rank width."""
-    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    ordered = [shapes[index] for index in body_order(shapes, range(len(shapes)))]
     blocks = BucketLayout.of(ordered, Budget.of(shapes, bits)).blocks
     return NUMBER_BITS * blocks / max(1, sum(blocks_of(shape.entries) for shape in shapes))

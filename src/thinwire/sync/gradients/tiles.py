@@ -1,25 +1,26 @@
 """Compresses a stack of tiles: matrices become two factors, and tables their changed rows.
 
-Both classes write the numbers that a tile sends, and add the decoded numbers of several machines.
-Only the adding must give the same bits on every processor. Nothing here waits for a device.
+Both classes write the numbers that a tile sends, and turn such numbers into matrices again. Only
+`write` must give the same bits on every processor. Nothing here waits for a device.
 """
 
 from __future__ import annotations
 
-from functools import cached_property
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.linalg import cholesky_ex, solve_triangular, vector_norm
 
+from thinwire.base import host
+from thinwire.base.private_apis.torch import cpu_has_bfloat16
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.kernels.polar import round_for_exact_products
 from thinwire.sync.gradients.layout import Stack
 
 POWER_ITERATIONS = 2
 MAX_CHEAP_RANK = 16
 """Up to this rank, a tile gets an extra iteration: it is cheap, and low ranks miss the most."""
-SCALE_LEVELS = 1024
-"""The number of levels to which row and column scales are quantized, so their sum is exact."""
 SCALE_FLOOR = 8
 """The mean scale over this number is added to each scale, so that no row's noise is magnified."""
 RIDGE = 1e-4
@@ -27,8 +28,49 @@ RIDGE = 1e-4
 TINY = 1e-30
 MAX_FACTOR = 2.0**50
 """No valid factor is larger. The factors of a damaged body are clamped, and so stay finite."""
-MIN_ROW_CHANGE = 0.25
-"""A table's row is sent only if its norm in u is at least this multiple of its sizes' norm."""
+MIN_ROW_SHARE = 1 / 16
+"""A table's row is sent only if its root mean square is at least this multiple of a typical block's
+largest element in the step's gradient. Smaller rows hold only what rounding has left over."""
+
+
+class MatrixCopy(NamedTuple):
+    """A float32 copy of a bucket's matrices, or of some of their blocks.
+
+    Args:
+        numbers: the elements, in the order of `Stack.start`.
+        by_block: a number for each block. In a copy of u, it is the largest magnitude of this
+            step's gradient. In a decoded body, it is an int32: 0 if the block is not written.
+        start: the offset of the first element among all matrices.
+    """
+
+    numbers: Tensor
+    by_block: Tensor
+    start: int = 0
+
+    def view(self, stack: Stack) -> Tensor:
+        """Returns a stack's tiles as (tiles, rows, columns)."""
+        rows, columns, _ = stack.shape
+        offset = int(self.numbers.storage_offset()) + stack.start - self.start
+        strides = stack.stride, columns, 1
+        return self.numbers.as_strided((stack.tiles, rows, columns), strides, offset)
+
+    def copy_stack(self, source: MatrixCopy, stack: Stack) -> None:
+        """Copies a stack from another decoded body, and writes all its blocks."""
+        self.view(stack).copy_(source.view(stack))
+        if stack.shape.is_table:
+            marks = source.blocks_of_tables(stack)
+            offset = int(self.numbers.storage_offset()) + stack.start - self.start
+            blocks = self.numbers.as_strided(
+                (*marks.shape, BLOCK), (stack.stride, BLOCK, 1), offset
+            )
+            blocks.masked_fill_(marks.eq(0)[:, :, None], 0.0)
+            self.blocks_of_tables(stack).fill_(1)
+
+    def blocks_of_tables(self, stack: Stack) -> Tensor:
+        """Returns a (tiles, blocks) view of `by_block`. Each table begins a new block."""
+        offset = int(self.by_block.storage_offset()) + (stack.start - self.start) // BLOCK
+        shape = stack.tiles, blocks_of(stack.shape.entries)
+        return self.by_block.as_strided(shape, (stack.stride // BLOCK, 1), offset)
 
 
 class FactoredTiles:
@@ -39,115 +81,142 @@ class FactoredTiles:
         Q = P^T x
         u ~ (P * row scales)^T (Q * column scales)
 
-    Adam divides each element by its recent size, so errors count relative to the scales. These come
-    from the codec's sizes, which are identical on all machines.
+    Adam divides each element by its recent magnitude, so errors count relative to the scales, which
+    are the mean magnitudes in u. A tile's numbers are (rows + columns, rank): the numbers of one
+    row or column lie side by side, and so share the weight with which they are rounded.
 
     Source: PowerSGD (arXiv 1905.13727).
     Differs: each machine factors its own matrix, the factors are quantized, rows and columns are
     scaled, and the iterations start from new random numbers in each step.
-
-    Args:
-        stack: the tiles to compress.
-        sizes: the codec's sizes for the whole bucket. They must not change while this is in use.
     """
 
-    def __init__(self, stack: Stack, sizes: Tensor) -> None:
-        self.stack = stack
-        self._sizes = stack.view(sizes)
+    def __init__(self, stack: Stack) -> None:
+        self._stack = stack
         self._sides = [stack.shape.rows, stack.shape.columns]
 
-    @cached_property
-    def _scales(self) -> Tensor:
-        """The row and column scales, of shape (tiles, 1, rows + columns).
+    def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
+        """Writes the factors of the tiles in `u` into (tiles, tile_numbers)."""
+        matrices = _for_products(u.view(self._stack))
+        row_scales, column_scales = _scales(matrices)
 
-        They are computed from maxima and integer sums, which are equal on all devices.
-        """
-        largest = torch.cat([self._sizes.amax(2), self._sizes.amax(1)], 1)[:, None]
-        top = largest.amax(2, keepdim=True).clamp_(min=TINY)
-        levels = largest.div_(top).mul_(SCALE_LEVELS).long()
-        floor = levels.sum(2, keepdim=True) // (SCALE_FLOOR * sum(self._sides)) + 1
-        return levels.add_(floor).float().mul_(1 / SCALE_LEVELS)
+        def times(vectors: Tensor, other: Tensor) -> Tensor:
+            return torch.bmm(vectors.to(other.dtype), other).float()
 
-    def encode(self, u: Tensor, numbers: Tensor, random: torch.Generator) -> None:
-        """Writes the factors of the tiles in a bucket's `u` into (tiles, tile_numbers)."""
-        matrices = self.stack.view(u)
-        row_scales, column_scales = torch.split(self._scales, self._sides, 2)
-        shape = self.stack.kept, self.stack.shape.columns
-        Q = torch.randn(shape, generator=random, dtype=torch.float32, device=u.device)
-        for _ in range(POWER_ITERATIONS + (self.stack.kept <= MAX_CHEAP_RANK)):
-            P = _orthonormal(torch.bmm(Q / column_scales, matrices.mT).div_(row_scales))
-            Q = torch.bmm(P / row_scales, matrices).div_(column_scales)
+        shape = self._stack.kept, self._stack.shape.columns
+        Q = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
+        for _ in range(POWER_ITERATIONS + (self._stack.kept <= MAX_CHEAP_RANK)):
+            P = _orthonormal(times(Q / column_scales, matrices.mT).div_(row_scales))
+            Q = times(P / row_scales, matrices).div_(column_scales)
             Q_sizes = _largest(Q)
             Q.div_(Q_sizes)
         # Both factors get the same magnitude, since a block of the body may span them.
         P_sizes = _largest(P)
         common = Q_sizes.mul_(P_sizes).sqrt_()
-        factors = torch.cat([P.div_(P_sizes), Q], 2)
-        torch.mul(factors, common, out=numbers.view(factors.shape))
+        left, right = torch.split(self._as_factors(numbers), self._sides, 2)
+        torch.mul(P.mul_(common / P_sizes), row_scales, out=left)
+        torch.mul(Q.mul_(common), column_scales, out=right)
 
-    def decode(self, numbers: Tensor) -> Tensor:
-        """Turns (tiles, machines, tile_numbers) into (tiles, machines, rank, rows + columns).
+    def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
+        """Adds the matrices that (tiles, tile_numbers) stand for to `u`, or subtracts them."""
+        P, Q = self._decode(numbers)
+        u.view(self._stack).baddbmm_(P.mT, Q, alpha=sign)
 
-        The factors are rounded together, so that the sum of all their products is exact.
-        """
-        tiles, machines, _ = numbers.shape
-        factors = numbers.new_empty(tiles, machines, self.stack.kept, sum(self._sides))
-        torch.mul(numbers.view(factors.shape), self._scales[:, None], out=factors)
-        round_for_exact_products(factors.clamp_(-MAX_FACTOR, MAX_FACTOR).flatten(1, 2), along=1)
-        return factors
+    def write(self, numbers: Tensor, u: MatrixCopy) -> None:
+        """Overwrites the tiles in `u` with those matrices."""
+        P, Q = self._decode(numbers)
+        torch.bmm(P.mT, Q, out=u.view(self._stack))
 
-    def add(self, decoded: Tensor, u: Tensor, sign: int) -> None:
-        """Adds the decoded matrices of some machines to `u`, or subtracts them."""
-        P, Q = torch.split(decoded.flatten(1, 2), self._sides, 2)
-        self.stack.view(u).baddbmm_(P.mT, Q, alpha=sign)
+    def _as_factors(self, numbers: Tensor) -> Tensor:
+        return numbers.view(self._stack.tiles, -1, self._stack.kept).mT
 
-    def write(self, decoded: Tensor, u: Tensor) -> None:
-        """Overwrites the tiles in `u` with the sum of the decoded matrices."""
-        P, Q = torch.split(decoded.flatten(1, 2), self._sides, 2)
-        torch.bmm(P.mT, Q, out=self.stack.view(u))
+    def _decode(self, numbers: Tensor) -> tuple[Tensor, ...]:
+        """Returns both factors, rounded so that their product is exact."""
+        factors = self._as_factors(numbers).contiguous().clamp_(-MAX_FACTOR, MAX_FACTOR)
+        round_for_exact_products(factors, along=1)
+        return torch.split(factors, self._sides, 2)
 
 
 class TableRows:
-    """Sends the rows of each embedding table that are largest relative to their recent sizes.
+    """Sends the largest rows of each embedding table. See `FactoredTiles` for the methods.
 
     A table's numbers are a mark for each row, followed by the marked rows in order. A marked row
-    that is not worth sending consists of zeros, which the link leaves out. See `FactoredTiles` for
-    the arguments and the methods.
+    that is not worth sending consists of zeros, which the link leaves out.
     """
 
-    def __init__(self, stack: Stack, sizes: Tensor) -> None:
-        self.stack = stack
-        self._sizes = stack.view(sizes)
-        self._tables = torch.arange(stack.tiles, device=sizes.device)[:, None]
+    def __init__(self, stack: Stack) -> None:
+        self._stack = stack
 
-    def encode(self, u: Tensor, numbers: Tensor, random: torch.Generator) -> None:
-        tables = self.stack.view(u)
+    def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
+        tables = u.view(self._stack)
         marks, rows = self._marks_and_rows(numbers)
-        changes = vector_norm(tables, dim=2).div_(vector_norm(self._sizes, dim=2).add_(TINY))
-        # A NaN counts as the largest change, so an overflow is always sent.
-        indices = changes.topk(self.stack.kept, sorted=False).indices.sort().values
+        norms = vector_norm(tables, dim=2)
+        # A NaN counts as the largest norm, so an overflow is always sent.
+        indices = norms.topk(self._stack.kept, sorted=False).indices.sort().values
         marks.scatter_(1, indices, 1.0)
-        rows.copy_(tables[self._tables, indices])
-        rows.masked_fill_(changes.gather(1, indices)[:, :, None] < MIN_ROW_CHANGE, 0.0)
+        torch.gather(tables, 1, indices[:, :, None].expand_as(rows), out=rows)
+        least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self._stack.shape.columns**0.5)
+        rows.masked_fill_((norms.gather(1, indices) < least)[:, :, None], 0.0)
 
-    def decode(self, numbers: Tensor) -> Tensor:
-        return numbers
+    def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
+        indices, rows = self._decode(numbers)
+        tables = u.view(self._stack)
+        places = indices[:, :, None].expand_as(rows)
+        tables.scatter_(1, places, tables.gather(1, places).add_(rows, alpha=sign))
 
-    def add(self, decoded: Tensor, u: Tensor, sign: int) -> None:
-        tables = self.stack.view(u)
-        for numbers in decoded.unbind(1):
-            marks, rows = self._marks_and_rows(numbers)
-            indices = marks.eq(0).byte().argsort(stable=True)[:, : self.stack.kept]
-            tables[self._tables, indices] = tables[self._tables, indices].add_(rows, alpha=sign)
+    def write(self, numbers: Tensor, u: MatrixCopy) -> None:
+        """Writes only the blocks that hold a sent row, and marks all others as zeros."""
+        stack = self._stack
+        indices, rows = self._decode(numbers)
+        marks = u.blocks_of_tables(stack).zero_()
+        steps = torch.arange(blocks_of(stack.shape.columns) + 1, device=indices.device)
+        firsts = indices[:, :, None] * stack.shape.columns // BLOCK
+        blocks = (firsts + steps).flatten(1).clamp_(max=marks.shape[1] - 1)
+        marks.scatter_(1, blocks, 1)
+        tiles = torch.arange(stack.tiles, device=indices.device)[:, None]
+        blocks += (stack.start - u.start + tiles * stack.stride) // BLOCK
+        u.numbers.view(-1, BLOCK).index_fill_(0, blocks.ravel(), 0.0)
+        u.view(stack).scatter_(1, indices[:, :, None].expand_as(rows), rows)
 
-    def write(self, decoded: Tensor, u: Tensor) -> None:
-        self.stack.view(u).zero_()
-        self.add(decoded, u, 1)
+    def _decode(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the indices of the sent rows, and those rows."""
+        marks, rows = self._marks_and_rows(numbers)
+        return marks.eq(0).byte().argsort(stable=True)[:, : self._stack.kept], rows
+
+    def _typical_peak(self, u: MatrixCopy) -> Tensor:
+        """Returns (tiles, 1): the geometric mean over the blocks that have a gradient, or NaN."""
+        peaks = u.blocks_of_tables(self._stack)
+        is_used = peaks > 0
+        logarithms = peaks.where(is_used, 1).log_().sum(1, keepdim=True)
+        return logarithms.div_(is_used.sum(1, keepdim=True)).exp_()
 
     def _marks_and_rows(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
-        stack = self.stack
+        stack = self._stack
         rows = numbers[:, -stack.kept * stack.shape.columns :]
         return numbers[:, : stack.shape.rows], rows.view(stack.tiles, stack.kept, -1)
+
+
+def _for_products(matrices: Tensor) -> Tensor:
+    """Returns the matrices in bfloat16 on a CPU that multiplies those several times as fast."""
+    if not (matrices.is_cpu and cpu_has_bfloat16()):
+        return matrices
+    return _empty_like(matrices, torch.bfloat16).copy_(matrices)
+
+
+def _empty_like(matrices: Tensor, dtype: torch.dtype) -> Tensor:
+    memory = host.empty(matrices.numel() * dtype.itemsize, torch.uint8, matrices.device)
+    return memory.view(dtype).view(matrices.shape)
+
+
+def _scales(matrices: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns the scales of the rows and of the columns, as (tiles, 1, n) with a mean near 1."""
+
+    def relative(sums: Tensor) -> Tensor:
+        return sums.div_(sums.mean(2, keepdim=True).clamp_(min=TINY)).add_(1 / SCALE_FLOOR)
+
+    magnitudes = torch.abs(matrices, out=_empty_like(matrices, matrices.dtype))
+    row_scales = relative(magnitudes.sum(2)[:, None].float())
+    column_sums = torch.bmm(row_scales.reciprocal().to(matrices.dtype), magnitudes)
+    return row_scales, relative(column_sums.float())
 
 
 def _largest(vectors: Tensor) -> Tensor:

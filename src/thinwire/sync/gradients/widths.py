@@ -18,7 +18,7 @@ FACTOR_BITS = 4
 """The number of bits per value in a low-rank body."""
 DENSE_STEPS = 4
 """The number of initial steps that use `FACTOR_BITS` instead of a low-rank width. These steps
-measure the magnitudes of the rows and columns, and initialize Adam's state."""
+initialize Adam's state."""
 LOW_RANK_COST = (
     "Matrices are sent as low-rank factors, which can raise the final loss by a few percent, and "
     "by far more in precise regression or with SGD at a high learning rate. A minimum of 2 bits "

@@ -120,7 +120,7 @@ class StepGroup:
         frame: Callable[[], StepFrame],
         contribution: Contribution,
     ) -> StoreCoroutine[Exchanged | None]:
-        """Writes the mean of all members into `mean.flat`; returns None if no other member is left.
+        """Replaces the gradients by their mean; returns None if no other member is left.
 
         `frame` is called for each attempt, since other members may need another frame.
 

@@ -38,7 +38,7 @@ WANTS = "steps/wants"
 OFFERS = "steps/offers"
 LOCAL_STEPS = "steps/local"
 INSISTING = "steps/insisting"
-PROTOCOL = b"7"
+PROTOCOL = b"8"
 """The content of a bid. Raise it when members of two releases would not understand each other."""
 WITHDRAWN = b"withdrawn"
 _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")

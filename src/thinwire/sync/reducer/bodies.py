@@ -1,8 +1,8 @@
 """Bodies, which are encoded gradients, on their way between a device and the link.
 
 A body holds the codes of all blocks, followed by their scales. It travels in that form, so neither
-side copies it. If many blocks have two scales of 0, their codes are left out. The rows of an
-embedding that no recent sample has used then cost a quarter of a bit per element.
+side copies it. If many blocks have a scale of 0, their codes are left out. The rows of an
+embedding that the step has not used then cost a quarter of a bit per element.
 """
 
 from __future__ import annotations
@@ -17,7 +17,13 @@ from thinwire.base import host
 from thinwire.base.host import Bytes, Memory
 from thinwire.base.streams import SideStream, has_streams, mark
 from thinwire.errors import FrameError
-from thinwire.kernels.gradient_format import BLOCK, LEAST_SCALE, MOST_SCALE, SCALE_BYTES
+from thinwire.kernels.gradient_format import (
+    BLOCK,
+    LEAST_SCALE,
+    MOST_SCALE,
+    SCALE_BYTES,
+    SCALE_MAGNITUDE,
+)
 
 MAX_ZERO_SHARE = 1 / 64
 """Up to this fraction of zero blocks, their codes are sent, since omitting them costs a copy."""
@@ -34,8 +40,13 @@ def _row_bytes(bits: int) -> int:
     return BLOCK * bits // 8
 
 
+def _is_nonzero(scales: np.ndarray) -> np.ndarray:
+    """Returns which blocks have a scale. Even a block of zeros carries weights for its tile."""
+    return np.asarray(scales & SCALE_MAGNITUDE != 0)
+
+
 class Body:
-    """A body on the host, viewed as a row of codes and a pair of scales for each block.
+    """A body on the host, viewed as a row of codes and a scale with its weights for each block.
 
     Args:
         data: (body_bytes,) uint8, which is not copied.
@@ -79,12 +90,12 @@ class Body:
 
     def has_overflow(self) -> bool:
         """Returns whether an element of the encoded gradient was not finite."""
-        return bool(np.maximum.reduce(self._scales.view(np.uint16)) > MOST_SCALE)
+        return bool(np.maximum.reduce(self._scales & SCALE_MAGNITUDE) > MOST_SCALE)
 
     def check(self) -> None:
         """Raises a FrameError unless the body decodes to finite numbers."""
         # A scale of 0 is valid, and wraps around to the largest word.
-        smallest = np.minimum.reduce(self._scales.view(np.uint16) - np.uint16(1))
+        smallest = np.minimum.reduce((self._scales & SCALE_MAGNITUDE) - np.uint32(1))
         if smallest < LEAST_SCALE - 1 or self.has_overflow():
             raise FrameError("a gradient's body is damaged: it has an invalid scale")
 
@@ -92,7 +103,8 @@ class Body:
         """Returns the bytes to send for some blocks (by default all), followed by `tail`."""
         first, last = (0, self._blocks) if blocks is None else (blocks.start, blocks.stop)
         scales = self._scales[first:last]
-        nonzero_blocks = int(np.count_nonzero(scales))
+        is_nonzero = _is_nonzero(scales)
+        nonzero_blocks = int(np.count_nonzero(is_nonzero))
         is_dense = nonzero_blocks >= (1 - MAX_ZERO_SHARE) * scales.size
         if is_dense and blocks is None and not (tail or self._is_pinned):
             return self.data.data
@@ -104,7 +116,7 @@ class Body:
         else:
             # With the default mode, NumPy would write a temporary copy first.
             rows = packed[:end].reshape(-1, self._row)
-            codes.reshape(-1, self._row).take(scales.nonzero()[0], 0, rows, mode="clip")
+            codes.reshape(-1, self._row).take(is_nonzero.nonzero()[0], 0, rows, mode="clip")
         view = packed.data
         view[end : end + scales.nbytes] = scales.view(np.uint8).data
         view[end + scales.nbytes :] = tail
@@ -120,9 +132,9 @@ class Body:
             scales.view(np.uint8)[:] = array[end:]
         if end == codes.size:
             codes[:] = array[:end]
-        elif end >= 0 and end == self._row * np.count_nonzero(scales):
+        elif end >= 0 and end == self._row * np.count_nonzero(is_nonzero := _is_nonzero(scales)):
             codes[:] = 0
-            codes.reshape(-1, self._row)[scales != 0] = array[:end].reshape(-1, self._row)
+            codes.reshape(-1, self._row)[is_nonzero] = array[:end].reshape(-1, self._row)
         else:
             raise FrameError(
                 f"a gradient's body is damaged: {array.size:,} bytes do not fit its "

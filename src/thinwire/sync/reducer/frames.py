@@ -75,7 +75,6 @@ class ReplicaCheck(NamedTuple):
         step: the number of steps that the optimizer had taken.
         optimizer: the number of that optimizer.
         is_finite: whether all trained weights are finite.
-        codec: a checksum of the codec's sizes.
         model: a checksum of the trained weights, and of all buffers except running statistics.
         weights: a sample of those weights.
         buffers: a sketch of each of those buffers.
@@ -89,7 +88,6 @@ class ReplicaCheck(NamedTuple):
     step: int = 0
     optimizer: int = 0
     is_finite: bool = True
-    codec: int = 0
     model: int = 0
     weights: Sequence[float] = ()
     buffers: Sequence[Sequence[float]] = ()
@@ -426,7 +424,6 @@ def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:
         step=int(parsed.step),
         optimizer=int(parsed.optimizer),
         is_finite=bool(parsed.is_finite),
-        codec=int(parsed.codec),
         model=int(parsed.model),
         weights=tuple(map(float, parsed.weights)),
         buffers=tuple(tuple(map(float, sketch)) for sketch in parsed.buffers),

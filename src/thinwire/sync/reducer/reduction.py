@@ -33,10 +33,11 @@ from typing import NamedTuple, Protocol
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import ALL_PINNED, Bytes
 from thinwire.errors import FrameError
+from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.sync.gradients.widths import code_bits
 from thinwire.sync.reducer.bodies import Body, DeviceBody
 from thinwire.sync.reducer.frames import Frames, StepFrame, read_frame
-from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.mean import GradientMean, in_float32
 from thinwire.transport.peers.messages import Kind
 
 MAX_STAGED = ALL_PINNED // 4
@@ -59,14 +60,16 @@ class Contribution(NamedTuple):
     """The weight of a member's gradient: its divisor divided by its loss scale; see `GradientInfo`.
 
     During a backward pass, that factor may still be on a GPU. It then counts as above 0.
+    The mean is multiplied by `loss_scale`, which is needed only once the backward pass has ended.
     """
 
     factor: float | DeviceNumber
     is_whole: bool = False
+    loss_scale: float = 1.0
 
     def is_same(self, other: Contribution) -> bool:
         """Returns whether both contributions have the same weight, to float32's precision."""
-        if self == other:
+        if self[:2] == other[:2]:
             return True
         is_close = isclose(float(self.factor), float(other.factor), rel_tol=1e-6)
         return is_close and self.coverage == other.coverage
@@ -120,6 +123,7 @@ class _SentBucket:
         body: the rounded gradient; None on a machine without a share.
         stage: what the bucket is waiting for.
         shard_sum: the body of the shard that this member owns, until that is sent.
+        addends: the other members' bodies of that shard.
         total: the sums of all owners.
         swapped: without owners, the bodies of the other members that have one.
     """
@@ -130,6 +134,7 @@ class _SentBucket:
     body: DeviceBody | None
     stage: _Stage = _Stage.ENCODING
     shard_sum: DeviceBody | None = None
+    addends: Sequence[Body] = ()
     total: Body | None = None
     swapped: dict[int, Body] = field(default_factory=dict)
 
@@ -245,7 +250,9 @@ class Reduction:
                 for m, d in received.items()
             }
         )
-        if frames.is_void or frames.overflows:
+        if frames.is_void:
+            return frames
+        if frames.overflows:
             self.mean.skip()
             return frames
         if changed := {bucket for info in frames.infos.values() for bucket in info.changed}:
@@ -253,7 +260,7 @@ class Reduction:
                 self.send_bucket(bucket, contribution, may_change=False)
         while missing := self.drain_device():
             yield missing
-        return self._apply(frames)
+        return self._apply(frames, contribution.loss_scale)
 
     def _send_remaining(self, frame: StepFrame, contribution: Contribution) -> StepFrame:
         """Sends the remaining buckets, and returns the frame with its `GradientInfo` updated."""
@@ -325,7 +332,7 @@ class Reduction:
         if missing := self._everyone - received.keys():
             return missing
         if self._owners:
-            sent.shard_sum, body = self._sum(bucket, received)
+            sent.shard_sum, body = self._sum(bucket, sent, received)
             self._send_sum(sent, body)
             return missing
         blocks = self._blocks(bucket)
@@ -360,7 +367,9 @@ class Reduction:
         sent.stage = _Stage.COMPLETE
         return missing
 
-    def _sum(self, bucket: int, received: Mapping[int, Bytes]) -> tuple[DeviceBody, Body | None]:
+    def _sum(
+        self, bucket: int, sent: _SentBucket, received: Mapping[int, Bytes]
+    ) -> tuple[DeviceBody, Body | None]:
         blocks = self._shards[bucket][self._machine]
         for data in received.values():
             if not data or data[-1] > Coverage.WHOLE or (len(data) > 1 and not data[-1]):
@@ -368,23 +377,27 @@ class Reduction:
         highest = max(Coverage.PART, *(data[-1] for data in received.values()))
         counted = [m for m in self._members if received[m][-1] == highest]
         remote_shards = (received[m][:-1] for m in counted if m != self._machine)
-        bodies = (Body.unpacked(data, len(blocks), self._code_bits) for data in remote_shards)
-        return self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
+        sent.addends = [Body.unpacked(data, len(blocks), self._code_bits) for data in remote_shards]
+        weight = sent.contribution.factor if self._machine in counted else 0.0
+        return self.mean.sum_shard(bucket, blocks, sent.addends, self._bits, weight)
 
-    def _apply(self, frames: Frames) -> Frames:
+    def _apply(self, frames: Frames, loss_scale: float) -> Frames:
         counted = frames.counted
+        counts = self._machine in counted
         if not counted:
-            self.mean.flat.zero_()
+            self.mean.begin_writing({*frames.missing()}, counts)
             return frames
-        factor = 1 / sum([frames.infos[machine].divisor for machine in counted])
+        divisor = sum([frames.infos[machine].divisor for machine in counted])
+        scaling = MeanScaling(in_float32(1 / divisor), loss_scale)
         if self._owners:
-            return self._apply_sums(frames, self._machine in counted, factor)
+            return self._apply_sums(frames, counts, scaling)
         bodies_by_bucket = {
             bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()
         }
+        self.mean.begin_writing({*frames.missing()}, counts)
         for bucket, bodies in bodies_by_bucket.items():
-            self.mean.apply(bucket, bodies, self._bits, factor)
-        self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
+            weight = self._sent[bucket].contribution.factor
+            self.mean.apply(bucket, bodies, self._bits, weight, scaling)
         return frames
 
     def _counted_bodies(self, sent: _SentBucket, counted: Sequence[int]) -> list[Body | DeviceBody]:
@@ -396,7 +409,7 @@ class Reduction:
         except KeyError:
             raise FrameError("a gradient's body is damaged: it has no bytes") from None
 
-    def _apply_sums(self, frames: Frames, counts: bool, factor: float) -> Frames:
+    def _apply_sums(self, frames: Frames, counts: bool, scaling: MeanScaling) -> Frames:
         for bucket, sent in sorted(self._sent.items()):
             sums = self._mail.received(Kind.SUM, self._layout, sent.number)
             for owner in self._shards[bucket]:
@@ -404,10 +417,17 @@ class Reduction:
                     self.mean.skip()
                     info = frames.infos[owner]._replace(overflows=True)
                     return Frames({**frames, owner: frames[owner].with_info(info)})
+        self.mean.begin_writing({*frames.missing()}, counts)
         for bucket, sent in self._sent.items():
-            owned_blocks = self._shards[bucket].get(self._machine, range(0))
-            local_body = sent.body if counts else None
             assert sent.total is not None
-            self.mean.apply_sum(bucket, sent.total, local_body, owned_blocks, self._bits, factor)
-        self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
+            self.mean.apply_sum(
+                bucket,
+                sent.total,
+                self._bits,
+                weight=sent.contribution.factor if counts else 0.0,
+                body=sent.body if counts else None,
+                owned=self._shards[bucket].get(self._machine, range(0)),
+                addends=sent.addends,
+                scaling=scaling,
+            )
         return frames

@@ -2,9 +2,7 @@
 
 All members apply the same gradient, but their optimizers may round differently. So weights are
 compared by distance, and a difference that no rounding explains is a *fault*: the script has
-changed its model by something that only one machine has, such as its samples. Only the
-codec's sizes (each element's recent magnitude) must be bit-identical, since they decode
-the gradients.
+changed its model by something that only one machine has, such as its samples.
 """
 
 from __future__ import annotations
@@ -72,16 +70,15 @@ class Drift(NamedTuple):
 
 
 def make_drift_check(
-    step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor], sizes: Tensor
+    step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor]
 ) -> ReplicaCheck:
-    """Returns the check of an optimizer's tensors, and of the sizes of its codec."""
+    """Returns the check of an optimizer's tensors."""
     dtypes = {weight.dtype for weight in weights if weight.is_floating_point()}
     sketches = entries_of([_sketch(buffer) for buffer in _spread(buffers, MAX_BUFFERS)])
     return ReplicaCheck(
         step=step,
         optimizer=optimizer,
         is_finite=are_finite(weights),
-        codec=checksum_of_tensors([sizes]),
         model=checksum_of_tensors([*weights, *buffers]),
         weights=sample_of(weights),
         buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
@@ -108,8 +105,6 @@ def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
     for machine, check in sorted_checks.items():
         if not check.is_finite:
             broken[machine] = "its weights are not finite"
-        elif check.codec != reference.codec:
-            broken[machine] = "its codec's state differs, so it decodes different gradients"
         elif check.model != reference.model:
             differing.append(machine)
             weights = max(weights, distance(check.weights, reference.weights))

@@ -40,8 +40,7 @@ class Replica(Protocol):
     def digest(self) -> int:
         """Returns a checksum of the state that must be equal on all machines.
 
-        It covers the weights, the optimizers' state, and the recent gradient magnitudes ("sizes")
-        that the compression needs to decode a gradient.
+        It covers the weights and the optimizers' state.
         """
 
     def signature(self) -> Mapping[str, str]:

@@ -504,9 +504,9 @@ class Stepper:
             self.manager.request_review()  # So that the last line of the log covers all steps.
         # Weights that are not finite first show as an overflow.
         is_due = self.manager.repairs.step_ends(optimizer) or was_skipped or is_next_to_last
-        if is_due and (mean := self._means.by_number.get(state.mean)) is not None:
+        if is_due and state.mean in self._means.by_number:
             weights, buffers = self._caller.compared_tensors(optimizer)
-            check = make_drift_check(step, optimizer, weights, buffers, mean.codec.sizes)
+            check = make_drift_check(step, optimizer, weights, buffers)
             state.check = self.manager.repairs.with_moves(check)
 
     def repair(self, occasion: Occasion) -> None:

@@ -25,6 +25,8 @@ from tests.integration.cuda.mock import launches, library, refuse
 from tests.integration.cuda.mock.operations import on_host, wait_for_stream
 from thinwire import kernels
 from thinwire.kernels import cpu, fallback, selfcheck
+from thinwire.kernels.gradient_format import Sections
+from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient
 
 _interpreting = threading.Lock()  # The interpreter keeps its state in globals.
 
@@ -64,6 +66,8 @@ def _aliases(value: Any) -> Any:
     if isinstance(value, kernels.PendingUpdate | kernels.Entries):
         parts = (getattr(value, field.name) for field in dataclasses.fields(value))
         return type(value)(*(_aliases(part) for part in parts))
+    if isinstance(value, PendingGradient | MeanScaling | Sections):
+        return type(value)(*map(_aliases, value))
     if isinstance(value, tuple | list):
         return tuple(_aliases(part) for part in value)
     return on_host(value) if isinstance(value, Tensor) and value.is_cuda else value
@@ -96,6 +100,9 @@ def _cloned(value: Any) -> Any:
     if isinstance(value, kernels.PendingUpdate):
         anchor, params, residual = _cloned((value.anchor, value.params, value.residual))
         return kernels.PendingUpdate(anchor, params, residual, value.decay)
+    if isinstance(value, PendingGradient):
+        gradients, residuals = _cloned((value.gradients, value.residuals))
+        return value._replace(gradients=gradients, residuals=residuals)
     return tree_map(lambda part: part if part is None else part.clone(), value)
 
 

@@ -32,7 +32,7 @@ def costs(layers: int, bits: float) -> dict[str, int]:
         "synchronizations": mock.synchronizations() - synchronizations,
         "peak_bytes": torch.cuda.max_memory_allocated() - held,
     }
-    assert means[0].codec.sizes.cpu().equal(means[1].codec.sizes)
+    assert all(a.grad.cpu().equal(b.grad) for a, b in zip(*(m.params for m in means), strict=True))
     return found
 
 

@@ -7,7 +7,6 @@ A state is a dictionary. These are its entries for optimizer number 0:
     state/0/7         the optimizer's state of its eighth tensor
     optimizer/0       the rest of the optimizer's `state_dict`
     learned/0         the learning rates, and state that depends on a metric; see `Learned`
-    sizes/0           each gradient element's recent magnitude; see `GradientCodec.sizes`
     scaler            the state of the script's `GradScaler`
 
 A machine that has received a state catches up by running *idle* steps, which do not train.
@@ -46,7 +45,7 @@ from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
-from thinwire.sync.reducer.means import SIZES, Means
+from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
@@ -220,8 +219,7 @@ class ScriptReplica:
         optimizers = (t.optimizer() for t in self.trained.values())
         states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
         weights = [p for t in self.trained.values() for p in self._weights(t).values()]
-        sizes = tensors_in(self.means.entries())
-        return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
+        return checksum_of_tensors([*weights, *tensors_in(states)])
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
         optimizers = (trained.optimizer() for trained in self.trained.values())
@@ -243,7 +241,6 @@ class ScriptReplica:
 
     def entries(self, content: Content) -> dict[str, Any]:
         entries: dict[str, Any] = {}
-        sizes = self.means.entries()
         for number, trained in self.trained.items():
             if trained.is_released and not self._is_finite(trained):
                 continue  # An earlier trial of a sweep has diverged.
@@ -257,8 +254,6 @@ class ScriptReplica:
             entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
             entries[f"optimizer/{number}"] = saved
             entries[f"learned/{number}"] = read_learned(optimizer, self._data)
-            if (name := f"{SIZES}{number}") in sizes:
-                entries[name] = sizes[name]
         if (scaler := self.scaler()) is not None:
             entries["scaler"] = scaler.state_dict()
         return entries

@@ -82,7 +82,7 @@ from thinwire.sync.reducer.frames import (
     Frames,
 )
 from thinwire.sync.reducer.mean import prepare_gradients
-from thinwire.sync.reducer.means import SIZES, Means
+from thinwire.sync.reducer.means import Means
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.state.states import TrainingState, steps_in
 from thinwire.sync.stepper.stepper import Gradient, Stepper, StepperOptions
@@ -190,7 +190,9 @@ class SyncSession:
     ) -> None:
         self.interrupts = interrupts
         self._placement = MeanPlacement(
-            setting("outer_on"), lambda number: self.replica.trained[number].models
+            setting("outer_on"),
+            lambda number: self.replica.trained[number].models,
+            lambda number: [self.replica.trained[number].optimizer()],
         )
         self._means = Means(self._placement.new_mean)
         self.replica = ScriptReplica(data, self._means)
@@ -334,8 +336,7 @@ class SyncSession:
         state = None
         if state_steps:
             entries = catch_ups[0].state.entries if catch_ups and catch_ups[0].state else {}
-            self._means.load(entries if self.in_group else {})  # Sizes fit only one exchange.
-            entries = {n: entry for n, entry in entries.items() if not n.startswith(SIZES)}
+            self._means.clear()
             state = TrainingState(steps_in(state_steps), self._from_first_rank(entries))
             # A member that returns at the same step has had nearly the same weights.
             self._has_gradient = self.has_trained and steps_in(steps) == self.replica.steps

@@ -8,21 +8,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from tests.sync.in_memory import Exchange
+from tests.sync.in_memory import Exchange, assert_is_held, gradients_of, residual_of, state_of
 from thinwire import kernels
 from thinwire.cli.join import options
 from thinwire.errors import FrameError
 from thinwire.kernels.gradient_format import BLOCK, MOST_SCALE, blocks_of, sections_of
+from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.sync.gradients.layout import (
     BucketLayout,
     Budget,
     TensorShape,
-    assign_tiles,
-    buffer_order,
+    body_order,
     planned_bits,
     shapes_of,
 )
+from thinwire.sync.gradients.partition import assign_shards
 from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS, WIDTHS
+from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.frames import GradientInfo
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
@@ -53,16 +55,8 @@ def draw_gradients(mean: GradientMean, draw: torch.Generator) -> torch.Tensor:
     return gradients_of(mean)
 
 
-def gradients_of(mean: GradientMean) -> torch.Tensor:
-    return torch.cat([(p * 0 if p.grad is None else p.grad).detach().ravel() for p in mean.params])
-
-
-def residual_of(mean: GradientMean) -> torch.Tensor:
-    return torch.cat([each.residual for each in mean._padded.feedback()])
-
-
-def state_of(means) -> torch.Tensor:
-    return torch.cat([t for mean in means for t in (mean.codec.residual, mean.codec.sizes)])
+def residuals_of(means) -> torch.Tensor:
+    return torch.cat([*map(residual_of, means)])
 
 
 def step(means, bits, owners, draw) -> None:
@@ -81,17 +75,16 @@ def test_the_residuals_hold_all_errors_while_widths_and_shares_change(N, owners,
     draw = torch.Generator().manual_seed(0)
     means = new_means(N, least=4000, most=most)
     lacking = 0
-    for number, bits in enumerate([0.5, 0.5, 4, 1, 0.25, 0.25, 2, 0.5]):
+    for number, bits in enumerate([0.5, 0.5, 4, 1, 0.25, 0.25, 2, 3, 0.5]):
         divisors = [float(machine != number % 5) * (1 + machine) for machine in range(N)]
         for mean, divisor in zip(means, divisors, strict=True):
             lacking += divisor * draw_gradients(mean, draw)
         Exchange(means, bits, owners).run([GradientInfo(divisor=n) for n in divisors])
         lacking -= sum(divisors) * gradients_of(means[0])
-        assert all(each.flat.equal(means[0].flat) for each in means)
-        assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
+        assert all(gradients_of(each).equal(gradients_of(means[0])) for each in means)
         assert means[0].params[-1].grad is None
     assert lacking.abs().max() > 1
-    torch.testing.assert_close(sum(map(residual_of, means)), lacking, atol=2e-3, rtol=0)
+    assert_is_held(sum(map(residual_of, means)), lacking, roundings=9)
 
 
 @GROUPS
@@ -114,10 +107,10 @@ def test_the_residual_of_noise_stays_bounded_at_any_magnitude(size) -> None:
         for mean in means:
             mean.params[0].grad = size * torch.randn(64, 64, generator=draw)
         Exchange(means, 1).run()
-    assert 0.5 < (means[0].codec.residual / size).std() < 3
+    assert 0.5 < (residual_of(means[0]) / size).std() < 3
 
 
-def test_a_table_sends_its_used_rows_and_then_next_to_nothing() -> None:
+def test_a_table_sends_its_used_rows_and_soon_drops_what_rounding_has_left_of_them() -> None:
     tables = [nn.Embedding(8000, 128) for _ in range(2)]
     means = [GradientMean([table.weight], modules=[table]) for table in tables]
     sent = []
@@ -125,6 +118,7 @@ def test_a_table_sends_its_used_rows_and_then_next_to_nothing() -> None:
         for machine, table in enumerate(tables):
             table.weight.grad = torch.zeros(8000, 128)
             table.weight.grad[machine * 100 : machine * 100 + 300] = float(number == 0)
+            table.weight.grad[7000 + number] = 1.0
         exchange = Exchange(means, 0.5)
         exchange.run()
         sent.append(exchange.sent[0])
@@ -154,15 +148,15 @@ def test_a_tensor_that_no_member_uses_in_a_step_keeps_its_residual(N, owners) ->
     draw = torch.Generator().manual_seed(0)
     means = new_means(N)
     step(means, 0.5, owners, draw)
-    before = sum(mean._padded.feedback()[3].residual for mean in means)
+    before = torch.stack([mean.residuals[3] for mean in means])
     for mean in means:
         draw_gradients(mean, draw)
         mean.params[3].grad = None
     Exchange(means, 0.5, owners).run()
     assert means[0].params[3].grad is None
-    assert before.std() > 1
-    after = sum(mean._padded.feedback()[3].residual for mean in means)
-    torch.testing.assert_close(after, before, atol=1e-4, rtol=0)
+    assert before.sum(0).std() > 1
+    after = torch.stack([mean.residuals[3] for mean in means])
+    assert after.equal(before)
 
 
 def test_only_a_large_table_that_is_not_tied_sends_rows() -> None:
@@ -181,7 +175,7 @@ def test_the_busiest_link_carries_the_width(N, bits) -> None:
         p.grad = torch.randn(p.shape, generator=torch.Generator().manual_seed(0))
     exchange = Exchange(means, bits, range(N) if N > 2 else ())
     exchange.run()
-    sent_bits = 8 * max(exchange.sent.values()) / len(means[0].flat)
+    sent_bits = 8 * max(exchange.sent.values()) / sum(means[0].entries)
     assert 0.9 < sent_bits / (bits * 2 * (N - 1) / N) < 1.25
 
 
@@ -190,7 +184,7 @@ def test_large_models_keep_their_width_and_a_bounded_rank() -> None:
     shapes = [TensorShape.of(each) for each in [(32001, 4096), *layer * 32]]
     for bits in LOW_RANK_WIDTHS:
         assert planned_bits(shapes, bits) == pytest.approx(bits, rel=0.02)
-    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    ordered = [shapes[index] for index in body_order(shapes, range(len(shapes)))]
     stacks = BucketLayout.of(ordered, Budget.of(shapes, 1)).stacks
     assert len(stacks) < 8
     assert max(stack.kept for stack in stacks) <= 256
@@ -203,22 +197,24 @@ def test_large_models_keep_their_width_and_a_bounded_rank() -> None:
 )
 def test_the_shards_of_any_model_cover_each_element_once(sides, bits, owners) -> None:
     shapes = [TensorShape.of(each[:2], each[2]) for each in sides * 2]
-    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    ordered = [shapes[index] for index in body_order(shapes, range(len(shapes)))]
     budget = Budget.of(shapes, bits)
     layout = BucketLayout.of(ordered, budget)
     spans = []
-    for blocks in assign_tiles(layout, dict.fromkeys(range(owners), 0)).values():
+    cuts = [*range(len(layout.dense) + 1), *layout.tile_ends()]
+    for blocks in assign_shards(cuts, dict.fromkeys(range(owners), 0)).values():
         shard = layout.shard(blocks)
         assert shard.blocks == len(blocks)
         spans.append((BLOCK * shard.dense.start, BLOCK * len(shard.dense)))
         for stack in shard.stacks:
-            starts = (stack.start + tile * stack.stride for tile in range(stack.tiles))
+            first = BLOCK * len(layout.dense) + stack.start
+            starts = (first + tile * stack.stride for tile in range(stack.tiles))
             spans += [(start, stack.shape.entries) for start in starts]
     end = 0
     for start, length in sorted(span for span in spans if span[1]):
         assert 0 <= start - end < BLOCK
         end = start + length
-    assert blocks_of(end) == max(1, sum(blocks_of(each.entries) for each in shapes))
+    assert blocks_of(end) == sum(blocks_of(each.entries) for each in shapes)
 
 
 @GROUPS
@@ -228,19 +224,19 @@ def test_an_overflow_skips_the_step_and_changes_no_state(N, owners, tensor, valu
     draw = torch.Generator().manual_seed(0)
     means = new_means(N)
     step(means, 0.5, owners, draw)
-    before = state_of(means)
+    before = residuals_of(means)
     for mean in means:
         draw_gradients(mean, draw)
     means[0].params[tensor].grad.view(-1)[-1] = value
     assert Exchange(means, 0.5, owners).run().overflows
     assert all(mean.params[3].grad.isnan().all() for mean in means)
-    assert state_of(means).equal(before)
-    # A member without a share has only the NaNs of that step in its buffer.
-    for mean in means:
+    assert residuals_of(means).equal(before)
+    # A member without a share still has the NaNs of that step in its gradients.
+    for mean in means[1:]:
         draw_gradients(mean, draw)
     Exchange(means, 0.5, owners).run([GradientInfo(divisor=float(m > 0)) for m in range(N)])
-    assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
-    assert means[0].flat.isfinite().all()
+    assert all(gradients_of(each).equal(gradients_of(means[0])) for each in means)
+    assert state_of(means).isfinite().all()
 
 
 @pytest.mark.parametrize(
@@ -257,18 +253,23 @@ def test_a_damaged_body_is_refused_and_changes_nothing(owners, kind, damage) -> 
     exchange.on_link = lambda its, data: damage(bytes(data)) if its == kind else data
     with pytest.raises(FrameError, match="damaged"):
         exchange.run()
-    assert not state_of(means).any()
+    assert not residuals_of(means).any()
+
+
+def applied(mean: GradientMean, bodies: list[torch.Tensor]) -> torch.Tensor:
+    """Returns the gradients that the bodies of a mean's only bucket decode to, at 1 bit."""
+    mean.begin_writing((), counts=False)
+    mean.apply(0, [Body(body.numpy(), 4) for body in bodies], 1, 0.0, MeanScaling(1 / 3))
+    return gradients_of(mean)
 
 
 def test_any_body_with_valid_scales_decodes_to_finite_numbers() -> None:
     (mean,) = new_means(1)
-    mean.codec.sizes.fill_(1)
     (codec,) = mean.codecs(1)
     body = torch.randint(256, (68 * codec.blocks,), generator=torch.Generator().manual_seed(0))
     body = body.byte()
-    sections_of(body, 4)[1].view(torch.int16).fill_(MOST_SCALE)
-    codec.apply([body, body], None, 0.5)
-    assert mean.flat.isfinite().all()
+    sections_of(body, 4).scales.view(torch.int16)[::2] = MOST_SCALE
+    assert applied(mean, [body, body]).isfinite().all()
 
 
 @pytest.mark.parametrize("other", ["reference kernels", "autocast", "medium", "float64 products"])
@@ -279,7 +280,7 @@ def test_a_body_decodes_to_the_same_bits_however_products_are_computed(other, mo
     for mean in means:
         draw_gradients(mean, draw)
     bodies = [mean.encode(0, 1, 1.0).tensor for mean in means]
-    means[0].codecs(1)[0].apply(bodies, None, 1 / 3)
+    usual = applied(means[0], bodies)
     if other == "float64 products":
         monkeypatch.setattr(torch, "bmm", lambda a, b, out: out.copy_(a.double() @ b.double()))
     torch.set_float32_matmul_precision("medium" if other == "medium" else "highest")
@@ -288,11 +289,10 @@ def test_a_body_decodes_to_the_same_bits_however_products_are_computed(other, mo
             kernels.use("reference" if other == "reference kernels" else "cpu"),
             torch.autocast("cpu", enabled=other == "autocast"),
         ):
-            means[1].codecs(1)[0].apply(bodies, None, 1 / 3)
+            found = applied(means[1], bodies)
     finally:
         torch.set_float32_matmul_precision("highest")
-    assert means[0].flat.view(torch.int32).equal(means[1].flat.view(torch.int32))
-    assert means[0].codec.sizes.equal(means[1].codec.sizes)
+    assert found.view(torch.int32).equal(usual.view(torch.int32))
 
 
 @pytest.mark.parametrize("owners", [(), (0, 1, 2)], ids=str)
@@ -319,13 +319,3 @@ def test_no_global_generator_is_used() -> None:
     before = torch.get_rng_state()
     step(means, 0.5, (), torch.Generator().manual_seed(0))
     assert torch.get_rng_state().equal(before)
-
-
-def test_stored_sizes_load_also_as_one_vector_in_the_order_of_the_parameters() -> None:
-    trained, listed, joined = new_means(3)
-    step([trained, *new_means(1)], 4, (), torch.Generator().manual_seed(0))
-    listed.load_sizes(trained.sizes())
-    padded = [nn.functional.pad(each, (0, -len(each) % BLOCK)) for each in trained.sizes()]
-    joined.load_sizes(torch.cat(padded))
-    assert trained.codec.sizes.equal(listed.codec.sizes)
-    assert trained.codec.sizes.equal(joined.codec.sizes)

@@ -1,0 +1,136 @@
+"""Divides a gradient into buckets, as DDP does, and each bucket into shards for the link."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from thinwire.sync.gradients.layout import TensorShape, body_order
+
+MAX_BUCKETS = 8
+"""A gradient has about this many buckets, unless they would exceed `MAX_BUCKET`."""
+MIN_BUCKET = 1 << 16
+"""The minimum number of elements in a bucket. A smaller one costs more in calls than it saves."""
+MAX_BUCKET = 15_000_000
+"""The maximum number of elements in a bucket. At 4 bits or more, its body then just fits a block
+of pinned memory, whose size is a power of two."""
+
+
+class Piece(NamedTuple):
+    """A tensor in a bucket, or a part of a tensor that is larger than a bucket.
+
+    Args:
+        tensor: the tensor's index.
+        span: the piece's elements in the flattened tensor.
+        shape: those elements as a matrix.
+    """
+
+    tensor: int
+    span: slice
+    shape: TensorShape
+
+
+def partition(
+    shapes: Sequence[TensorShape], least: int = MIN_BUCKET, most: int = MAX_BUCKET
+) -> list[tuple[range, list[Piece]]]:
+    """Returns the indices of each bucket's tensors, and its pieces in the order of its body.
+
+    An empty tensor has no piece, and tensors that are all empty have no bucket.
+    """
+    buckets = []
+    for tensors in split_into_buckets([shape.entries for shape in shapes], least, most):
+        filled = [index for index in body_order(shapes, tensors) if shapes[index].entries]
+        if len(filled) == 1:
+            buckets += [
+                (tensors, [piece]) for piece in pieces_of(filled[0], shapes[filled[0]], most)
+            ]
+        elif filled:
+            pieces = [
+                Piece(index, slice(0, shapes[index].entries), shapes[index]) for index in filled
+            ]
+            buckets.append((tensors, pieces))
+    return buckets
+
+
+def split_into_buckets(
+    sizes: Sequence[int], least: int = MIN_BUCKET, most: int = MAX_BUCKET
+) -> list[range]:
+    """Returns the indices of each bucket's tensors, given the number of elements of each tensor.
+
+    A tensor with more than `most` elements gets a bucket of its own, which `pieces_of` divides.
+
+    Example:
+        >>> split_into_buckets([900, 10, 50, 50, 100, 30], least=100)
+        [range(0, 1), range(1, 6)]
+        >>> split_into_buckets([10, 900, 50, 50, 100, 30], least=100, most=150)
+        [range(0, 1), range(1, 2), range(2, 4), range(4, 6)]
+    """
+    remaining = sum(sizes)
+    target_size = max(least, remaining / MAX_BUCKETS)
+    buckets = []
+    first = bucket_size = 0
+    for index, size in enumerate(sizes):
+        is_full = bucket_size >= target_size and remaining >= target_size / 2
+        if bucket_size and size and (is_full or bucket_size + size > most):
+            buckets.append(range(first, index))
+            first = index
+            bucket_size = 0
+        bucket_size += size
+        remaining -= size
+    return [*buckets, range(first, len(sizes))]
+
+
+def pieces_of(tensor: int, shape: TensorShape, most: int = MAX_BUCKET) -> list[Piece]:
+    """Divides a tensor into equal pieces of at most about `most` elements; a matrix between rows.
+
+    Example:
+        >>> [piece.shape.rows for piece in pieces_of(0, TensorShape(10, 64), most=300)]
+        [2, 4, 4]
+    """
+    unit = shape.alignment
+    units = -(-shape.entries // unit)
+    count = min(units, -(-unit * units // most))
+    if shape.entries <= most or count == 1:
+        return [Piece(tensor, slice(0, shape.entries), shape)]
+    starts = [unit * (units * piece // count) for piece in range(count)]
+
+    def shape_of(entries: int) -> TensorShape:
+        if shape.is_matrix:
+            return shape._replace(rows=entries // shape.columns)
+        return TensorShape(1, entries)
+
+    spans = pairwise([*starts, shape.entries])
+    return [Piece(tensor, slice(start, stop), shape_of(stop - start)) for start, stop in spans]
+
+
+def assign_shards(cuts: Sequence[int], loads: dict[int, int]) -> dict[int, range]:
+    """Returns the blocks of a body that each owner sums; a small body has fewer owners.
+
+    Args:
+        cuts: the blocks at which the body can be divided, in order and with both its ends.
+        loads: the number of blocks that each owner has in earlier buckets. It is updated in place.
+
+    Example:
+        >>> assign_shards([0, 32, 64, 80], {0: 0, 3: 0})
+        {0: range(0, 32), 3: range(32, 80)}
+    """
+    shards = {}
+    owners = sorted(loads, key=lambda owner: (loads[owner], owner))
+    start = 0
+    for index, owner in enumerate(owners):
+        if start == cuts[-1]:
+            break
+        waiting = owners[index:]
+        even_load = (sum(map(loads.__getitem__, waiting)) + cuts[-1] - start) / len(waiting)
+        target = start + even_load - loads[owner]
+        # The owner with the least load takes a tile even if that exceeds an even load.
+        first = bisect_right(cuts, start)
+        above = bisect_left(cuts, target, first, len(cuts) - 1)
+        below = max(first, above - 1)
+        stop = cuts[below] if target - cuts[below] <= cuts[above] - target else cuts[above]
+        shards[owner] = range(start, stop)
+        loads[owner] += stop - start
+        start = stop
+    return shards

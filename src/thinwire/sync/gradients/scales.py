@@ -1,0 +1,27 @@
+"""Chooses from the optimizer how a block's scale is fitted to its codes, at 4 bits or fewer.
+
+A least-squares scale shrinks a gradient, and the residual delivers the rest a step later. That acts
+like a second momentum, and lowers the largest rate at which SGD is stable. An unbiased scale has no
+such lag, but adds variance. Adam divides by that variance, and so would take smaller steps.
+
+The choice concerns only the sender, so machines need not agree on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from torch.optim import Optimizer
+
+
+def needs_unbiased_scale(optimizers: Iterable[Optimizer | None]) -> bool:
+    """Returns False if all optimizers are known, and of Adam's family, which has `betas`.
+
+    Example:
+        >>> import torch
+        >>> kinds = torch.optim.SGD, torch.optim.AdamW
+        >>> [needs_unbiased_scale([kind([torch.zeros(1)], lr=1)]) for kind in kinds]
+        [True, False]
+    """
+    groups = [group for each in optimizers for group in (each.param_groups if each else [{}])]
+    return not (groups and all("betas" in group for group in groups))
