@@ -18,7 +18,7 @@ import math
 import pickle
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import IO, Any, Protocol
 from zipfile import BadZipFile
 
@@ -31,7 +31,7 @@ from thinwire.base import host, piecewise, torch_archive
 from thinwire.base.private_apis.torch import STATE_METADATA, sparse_parts
 from thinwire.base.torch_archive import UnknownClass, named, read_into, sparse_tensor
 
-__all__ = ["UnknownClass", "is_tensor_file", "load", "save"]
+__all__ = ["UnknownClass", "assemble", "describe", "is_tensor_file", "load", "raw_pieces", "save"]
 
 MAGIC = b"thinTns1"
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, torch.Size)}
@@ -70,24 +70,42 @@ def save(value: Any, file: Sink) -> None:
         >>> load(file)
         {0: (tensor([1., 1.]), 'a')}
     """
-    tensors: dict[Tensor, int] = {}
     try:
-        outline = _outline(value, tensors)
+        text, tensors = describe(value)
     except UnknownClass:
         torch.save(value, file)  # type: ignore[arg-type]
         return
-    described = [[str(t.dtype), t.shape, _axes(t)] for t in tensors]
-    text = json.dumps([described, outline], separators=(",", ":")).encode()
     file.write(MAGIC + len(text).to_bytes(8, "little") + text + crc32(text).to_bytes(4, "little"))
     for tensor in tensors:
         checksum = 0
-        for piece in piecewise.pieces(tensor.permute(_axes(tensor))) if tensor.numel() else ():
-            # Not through pinned memory, which torch never gives back.
-            dense = piece.to(host.CPU).resolve_conj().resolve_neg().contiguous()
-            data = host.bytes_of(dense.as_strided((dense.numel(),), (1,)))
+        for data in raw_pieces(tensor):
             checksum = crc32(data, checksum)
             file.write(data)
         file.write(checksum.to_bytes(4, "little"))
+
+
+def describe(value: Any) -> tuple[bytes, list[Tensor]]:
+    """Returns a value's outline, and its tensors. Raises an `UnknownClass` unless it is plain."""
+    tensors: dict[Tensor, int] = {}
+    outline = _outline(value, tensors)
+    described = [[str(t.dtype), t.shape, _axes(t)] for t in tensors]
+    return json.dumps([described, outline], separators=(",", ":")).encode(), list(tensors)
+
+
+def raw_pieces(tensor: Tensor) -> Iterator[memoryview]:
+    """Yields the bytes of a tensor on any device, with its axes in the outline's order."""
+    for piece in piecewise.pieces(tensor.permute(_axes(tensor))) if tensor.numel() else ():
+        # Not through pinned memory, which torch never gives back.
+        dense = piece.to(host.CPU).resolve_conj().resolve_neg().contiguous()
+        yield host.bytes_of(dense.as_strided((dense.numel(),), (1,)))
+
+
+def assemble(text: bytes, read: Callable[[torch.dtype, list[int], list[int]], Tensor]) -> Any:
+    """Undoes `describe`. `read` returns each tensor, given its dtype, shape and order of axes."""
+    described, outline = json.loads(text)
+    return _filled(
+        outline, [read(named(torch.dtype, d), shape, axes) for d, shape, axes in described]
+    )
 
 
 def is_plain(value: Any) -> bool:

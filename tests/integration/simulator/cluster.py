@@ -26,6 +26,7 @@ from thinwire.algorithm.compress import staged
 from thinwire.base.log import LOG
 from thinwire.coordination.store.driver import Driver
 from thinwire.coordination.store.layout import RoundManifest, frame_checksum
+from thinwire.kernels import gradient_tiles
 from thinwire.local_steps.join_protocol.model import download, provider
 from thinwire.local_steps.runtime import pacer
 from thinwire.local_steps.store_rounds import chunks, large, reader
@@ -246,6 +247,8 @@ class Cluster:
         coding = self.scenario.machines[0].coding_seconds
         with (
             mock.patch.multiple(waits, **probe),
+            # Otherwise the small model would have too few tiles for all owners.
+            mock.patch.object(gradient_tiles, "TILE_BLOCKS", 1),
             mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
             mock.patch.object(leader, "SMALL_GRADIENT", 0),
             mock.patch.object(link, "MIN_TIMED_BYTES", 0),

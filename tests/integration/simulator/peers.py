@@ -184,7 +184,7 @@ class PeerConnection:
             message, departed = self._queue.popleft()
             tag = message.tag
             is_large = tag.kind in (Kind.SHARD, Kind.SUM) or (
-                tag.kind == Kind.WEIGHTS and tag.number
+                tag.kind in (Kind.WEIGHTS, Kind.STATE) and tag.number
             )
             size = (len(message.data) - 1) * self._cluster.weights.scale if is_large else 0
             if tag.kind == Kind.UPDATE and message.data:

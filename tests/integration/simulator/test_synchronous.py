@@ -8,6 +8,7 @@ import torch
 
 from tests.integration.simulator.cluster import Cluster, play
 from tests.integration.simulator.invariants import check
+from tests.integration.simulator.machine import Machine
 from tests.integration.simulator.scenario import (
     BadSpells,
     Fault,
@@ -101,7 +102,7 @@ def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> No
     slow = Fault("slow link", 1, step=20, seconds=3600)
     cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,), min_bits=2)
     first, second = (machine.scripts[-1] for machine in cluster.machines)
-    assert [bits for bits, _ in groupby(first.bits)] == [4, 2]
+    assert [bits for bits, _ in groupby(first.bits)] == [4, 3]
     assert first.sync.why_local == second.sync.why_local != ""
     assert first.step == second.step
     assert seconds_of(cluster) > 600
@@ -290,8 +291,46 @@ def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:
     assert scripts_of(cluster)[1].last_exchange is not None
 
 
-def test_a_full_disk_refuses_the_newcomer_and_holds_up_nobody() -> None:
-    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7)
+def test_a_state_streams_to_a_newcomer_although_the_listeners_disk_is_full() -> None:
+    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=8), steps=30, free_bytes=1e7)
+    first, second = scripts_of(cluster)
+    assert second.last_exchange == first.last_exchange is not None
+    assert second.saved["trained"].equal(first.saved["trained"])
+    assert not cluster.store.names("states")
+
+
+@pytest.mark.parametrize("kind", ["departure", "failed call"])
+@pytest.mark.parametrize("victim", [0, 1], ids=["sender", "newcomer"])
+@pytest.mark.parametrize("number", range(3))
+def test_a_fault_during_the_stream_of_a_state_leaves_no_torn_model(
+    monkeypatch, kind, victim, number
+) -> None:
+    on_message = Machine.on_message
+    struck = []
+
+    def with_fault(machine, process, name, is_after):
+        is_due = (
+            name == f"STATE (0, 0, 0, {number})" and machine is machine._cluster.machines[victim]
+        )
+        if is_due and not struck:
+            struck.append(name)
+            machine._strike(Fault(kind, victim, 0))
+            process.check_alive()
+        on_message(machine, process, name, is_after)
+
+    monkeypatch.setattr(Machine, "on_message", with_fault)
+    cluster = run_of(Hardware(100, 4), Hardware(100, 4, starts_at=8), steps=30, sync="gradients")
+    assert struck
+    check(cluster)
+    survivors = [s for m, s in enumerate(scripts_of(cluster)) if kind != "departure" or m != victim]
+    assert all(each.step == 30 for each in survivors)
+    assert all(each.saved["trained"].equal(survivors[0].saved["trained"]) for each in survivors)
+
+
+def test_a_full_disk_refuses_a_newcomer_that_is_far_behind_and_holds_up_nobody() -> None:
+    cluster = run_of(
+        Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7, epoch=30
+    )
     assert "the listener's disk has no room" in str(cluster.machines[1].errors[0])
     assert not cluster.store.names("states")
     assert seconds_of(cluster) < 1.02 * 4 * 30
@@ -303,7 +342,7 @@ def test_stored_states_write_at_most_50_gb_a_day(monkeypatch) -> None:
     store_state = writer.store_state
     monkeypatch.setattr(writer, "store_state", lambda *a: stored.append(1) or store_state(*a))
     machines = (Hardware(1000, 60),) * 2
-    # The simulated state has 8 bytes a parameter, so this is Adam's of 40 M.
-    cluster = play(Scenario(80e6, machines, 120, window=8, is_elastic=True, sync="auto"))
+    # The simulated state has 4 bytes a parameter, so this is Adam's of 53 M.
+    cluster = play(Scenario(160e6, machines, 120, window=8, is_elastic=True, sync="auto"))
     periodic = len(stored) - 2  # Without the first and the last.
     assert 35e9 < periodic * 640e6 * 86_400 / seconds_of(cluster) <= 50e9

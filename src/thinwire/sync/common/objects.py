@@ -29,6 +29,7 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.statistics import layers_of
 from thinwire.sync.common.wrappers import unwrapped_objects
+from thinwire.sync.state.spool import copy_out, release_pages
 from thinwire.trainers.rollouts import tensors_in
 
 OF_MACHINE = ("fused", "foreach", "capturable")
@@ -262,14 +263,14 @@ class Objects:
                     )
                 prefix = f"object/{number}/"
                 keys = (name for name in entries if name.startswith(prefix))
-                state["state"] = {int(k.removeprefix(prefix)): deepcopy(entries[k]) for k in keys}
+                obj.state.clear()  # There may be no room for the old state beside the new one.
+                state["state"] = {int(k.removeprefix(prefix)): copy_out(entries[k]) for k in keys}
                 for local_group, loaded_group in zip(
                     obj.param_groups, state["param_groups"], strict=False
                 ):
                     loaded_group.update(
                         {key: local_group[key] for key in OF_MACHINE if key in local_group}
                     )
-                obj.state.clear()  # A GPU may have no room for the old state beside the new one.
             if obj not in self._scalers or state:  # The sender's scaler may be disabled.
                 _load_state(obj, state)
 
@@ -332,6 +333,7 @@ class Objects:
                 # The run trained this tensor before this machine joined.
                 self._changing_ids.add(id(local_value))
         module.load_state_dict(state, strict=False)
+        release_pages()
 
     def _check(self) -> None:
         """Raises a ConfigError if an object cannot be sent, or cannot take synchronous steps."""

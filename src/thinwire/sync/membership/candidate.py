@@ -36,6 +36,7 @@ from thinwire.sync.group.view import View
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
     OFFERS,
+    STREAMED,
     WANTS,
     WITHDRAWN,
     Bid,
@@ -50,6 +51,7 @@ from thinwire.sync.membership.meeting import (
 )
 from thinwire.sync.membership.member import Member
 from thinwire.sync.state.states import Steps, TrainingState, read_newest_state, read_state
+from thinwire.sync.state.stream import receive_state
 
 BID_TIMEOUT = 60.0
 FIRST_BID_TIMEOUT = 600.0
@@ -125,6 +127,7 @@ class Candidate:
         self._channel = member.setup.channel
         self._replica = member.setup.replica
         self._needs_probe = True
+        self._has_stream_failed = False
         self._kept_states = member.setup.kept_states
         self._waits = WaitLog()
 
@@ -329,6 +332,7 @@ class Candidate:
             trained=replica.position,
             has_own_model=self._has_own_model,
             lineage=self._member.lineage.branches,
+            needs_stored_state=self._has_stream_failed,
         )
         name = f"{want.machine}.{self._setup.driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
@@ -355,7 +359,7 @@ class Candidate:
             yield from member.enter(View(*offer.view))
         state = None
         if offer.state:
-            state = yield from read_state(offer.state, partial(member.transfers.update, "model"))
+            state = yield from self._download(want, offer)
             if state is None:
                 yield from member.leave_group()
                 return None
@@ -368,6 +372,17 @@ class Candidate:
         self.freshness = Freshness.CURRENT if offer.view else Freshness.RECEIVED
         yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
         return CatchUp(offer.steps, state)
+
+    def _download(self, want: str, offer: Offer) -> StoreCoroutine[TrainingState | None]:
+        """Returns the state of an offer; None if it has not arrived whole."""
+        progress = partial(self._member.transfers.update, "model")
+        if offer.state != STREAMED:
+            self._has_stream_failed = False
+            return (yield from read_state(offer.state, progress))
+        link = self._member.link_for_state(View(*offer.view))
+        entries = yield from receive_state(link, want, offer.leader, progress)
+        self._has_stream_failed = entries is None
+        return None if entries is None else TrainingState(offer.steps, entries)
 
     def _falls_behind(self, offer: Offer) -> bool:
         """Returns whether a machine that has stood by is still too slow to catch up."""

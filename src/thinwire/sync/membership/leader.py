@@ -11,6 +11,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.base.log import LOG
@@ -32,6 +33,7 @@ from thinwire.sync.group.quorum import MAX_POLL, mark_as_left, read_presences
 from thinwire.sync.group.view import View
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
+    STREAMED,
     Bid,
     Offer,
     Standing,
@@ -46,6 +48,7 @@ from thinwire.sync.membership.meeting import (
 )
 from thinwire.sync.membership.member import Member
 from thinwire.sync.reducer.frames import Orders
+from thinwire.sync.state.stream import send_state
 from thinwire.sync.state.writer import StoredState
 
 ASK_TIMEOUT = 30.0
@@ -252,7 +255,9 @@ class Leader:
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         """Answers the machines that want to join, and adds those to the group that are due.
 
-        A machine whose state differs from the leader's is offered a stored state to load.
+        A machine whose state differs from the leader's gets the leader's state. If the group waits
+        for the machine, that state is streamed to it. Otherwise it is stored, so that training can
+        continue during the download.
         """
         member = self._member
         replica = self._replica
@@ -266,13 +271,16 @@ class Leader:
             n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)
         }
         catching_up = {n for n, w in wants.items() if w.has_state and n not in admitted}
+        streamed = {n for n, w in admitted.items() if not w.needs_stored_state} - up_to_date
+        entries = member.writer.entries_to_stream() if streamed else None
+        streamed = set() if entries is None else streamed
         stored_state = StoredState()
-        if wants.keys() - up_to_date - catching_up:
+        if wants.keys() - up_to_date - catching_up - streamed:
             stored_state = yield from member.writer.store("state")
         if stored_state.why_not:
-            for name in sorted(wants.keys() - up_to_date):
+            for name in sorted(wants.keys() - up_to_date - streamed):
                 yield from self._refuse(name, wants[name], stored_state.why_not)
-            wants = admitted = {name: wants[name] for name in sorted(up_to_date)}
+            wants = admitted = {name: wants[name] for name in sorted(up_to_date | streamed)}
         member.has_met = True
         if member.group is None and member.bidder.is_outbid((yield from member.read_bids())):
             return  # Another machine has founded a group meanwhile, or has a better model.
@@ -288,8 +296,15 @@ class Leader:
         yield from group.admit(sorted({(w.machine, w.incarnation) for w in admitted.values()}))
         offer = offer._replace(view=group.view, choice=member.choice or ())
         for name, want in admitted.items():
-            if not (yield from self._offer(name, want, offer, has_state=name not in up_to_date)):
+            answer = offer._replace(state=STREAMED) if name in streamed else offer
+            if not (yield from self._offer(name, want, answer, has_state=name not in up_to_date)):
+                streamed.discard(name)
                 yield from mark_as_left(group.view, want.machine)
+        if entries is not None:
+            newcomers = {name: admitted[name].machine for name in sorted(streamed)}
+            progress = partial(member.transfers.update, "state")
+            yield from send_state(member.link_for_state(group.view), newcomers, entries, progress)
+            member.transfers.end()
 
     def _offer(self, name: str, want: Want, offer: Offer, has_state: bool) -> StoreCoroutine[bool]:
         """Answers a want; returns False if its machine has withdrawn it."""

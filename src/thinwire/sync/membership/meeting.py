@@ -41,6 +41,8 @@ INSISTING = "steps/insisting"
 PROTOCOL = b"8"
 """The content of a bid. Raise it when members of two releases would not understand each other."""
 WITHDRAWN = b"withdrawn"
+STREAMED = "streamed"
+"""Stands for the path of a state that the leader sends over a connection; see state/stream.py."""
 _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
 
 
@@ -162,6 +164,7 @@ class Want(NamedTuple):
         trained: the number of steps that the machine's weights have been trained for.
         has_own_model: whether those weights may replace the group's, if they are more advanced.
         lineage: the branches of those weights' `Lineage`.
+        needs_stored_state: whether the last stream of a state to this machine has failed.
     """
 
     machine: int
@@ -179,6 +182,7 @@ class Want(NamedTuple):
     trained: int = 0
     has_own_model: bool = False
     lineage: Sequence[Any] = ()
+    needs_stored_state: bool = False
 
 
 class Offer(NamedTuple):
@@ -186,7 +190,7 @@ class Offer(NamedTuple):
 
     Args:
         steps: the leader's step counts, which the machine's script must catch up with.
-        state: the path of the state to load; "" if the machine needs no state.
+        state: the path of the state to load, or `STREAMED`; "" if the machine needs no state.
         plans, planner: the group's `Assignment`.
         leader: the leader's machine number.
         view: the `View` in which the machine takes part; empty if its script is too far behind,

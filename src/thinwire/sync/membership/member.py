@@ -23,14 +23,15 @@ from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError, FrameError
 from thinwire.sync.costs.choice import Choice, StepCosts
 from thinwire.sync.costs.link import LinkTimer
-from thinwire.sync.group.group import StepGroup
+from thinwire.sync.group.group import QUIET_SECONDS, StepGroup
 from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, declare_local
 from thinwire.sync.state.replica import Replica
+from thinwire.sync.state.stream import Link
 from thinwire.sync.state.writer import StateWriter
-from thinwire.transport.peers.messages import Network
+from thinwire.transport.peers.messages import Connection, Network
 
 
 @dataclass(frozen=True)
@@ -185,6 +186,22 @@ class Member:
         self.has_met = True
         self.writer.group_begins((yield from now()))
         return group
+
+    def link_for_state(self, view: View) -> Link:
+        """Returns the means to stream a state between two members of a view."""
+        driver = self.setup.driver
+        start_time = driver.system.monotonic()
+
+        def is_lost(machine: int, connection: Connection) -> bool:
+            time = driver.system.monotonic()
+            if machine in self.quorum.late() and time - connection.heard_at > QUIET_SECONDS:
+                return True
+            return bool(
+                self.quorum.gone(view, [machine], time - max(start_time, connection.heard_at))
+            )
+
+        assert driver.store.changes is not None
+        return Link(self.setup.network, driver.store.changes, is_lost)
 
     def drop_group(self) -> None:
         """Drops out of the group without notifying the other members."""

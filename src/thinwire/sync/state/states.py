@@ -4,7 +4,8 @@
     states/120.5e0c1d2f-0    a tensor file (base/tensor_file.py) with some of the state's entries
 
 The number is the state's position: the total steps of all the script's optimizers. The two newest
-states are kept. A state serves a newcomer, a run that starts again, and `thinwire export`.
+states are kept. A stored state serves a run that starts again, `thinwire export`, and a newcomer
+that cannot get it as a stream; see stream.py.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from thinwire.base import tensor_file
 from thinwire.base.warning import log_warning
 from thinwire.coordination.store.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.errors import FrameError
+from thinwire.sync.state.spool import Spool, record_of
 
 STATES = "states"
 PIECE_BYTES = 1 << 25
@@ -117,16 +119,22 @@ def remove_all_but_newest() -> StoreCoroutine[None]:
 
 def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
     """Returns a state; None if it is damaged, or has just been removed."""
-    entries: dict[str, Any] = {}
+    spool = Spool()
     try:
         steps, sizes = json.loads((yield from get(path)) or b"")
         for number in range(len(sizes)):
             progress(sum(sizes[:number]), sum(sizes))
-            data = yield from get(f"{path}-{number}")
-            entries |= tensor_file.load(io.BytesIO(data or b""))
-        return TrainingState(steps_in(steps), entries)
+            _add_piece(spool, (yield from get(f"{path}-{number}")) or b"")
+        return TrainingState(steps_in(steps), spool.entries())
     except (ValueError, TypeError, AttributeError, FrameError):
         return None
+    finally:
+        spool.close()
+
+
+def _add_piece(spool: Spool, piece: bytes) -> None:
+    for data in record_of(tensor_file.load(io.BytesIO(piece))):
+        spool.write(data)
 
 
 def read_steps(name: str) -> StoreCoroutine[Steps]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from thinwire.base import tensor_file
 from thinwire.base.units import format_size
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.machine.transfers import TransferMeter
@@ -100,6 +101,11 @@ class StateWriter:
         self._has_warned = False
         return StoredState(path)
 
+    def entries_to_stream(self) -> dict[str, Any] | None:
+        """Returns the entries of the current state; None if it is not fit for a stream."""
+        entries = self._replica.entries("state")
+        return entries if self._replica.is_finite() and tensor_file.is_plain(entries) else None
+
     def _refuse(self, name: WarningName, reason: str, is_last: bool) -> StoredState:
         if is_last:
             log_warning(
@@ -108,6 +114,6 @@ class StateWriter:
                 "also lack them: %s", reason,
             )  # fmt: skip
         elif not self._has_warned:
-            log_warning(name, "no state is stored, and no machine can join, since %s", reason)
+            log_warning(name, "no state is stored, since %s", reason)
         self._has_warned = True
         return StoredState(why_not=reason)

@@ -31,6 +31,8 @@ class Kind(IntEnum):
     FLUSH = 10
     FLUSHED = 11
     """The answer to FLUSH, which arrives after everything that was sent before it."""
+    STATE = 12
+    """A part of the leader's state for a newcomer, or the receipt for one."""
 
 
 class Tag(NamedTuple):

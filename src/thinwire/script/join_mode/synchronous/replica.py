@@ -47,6 +47,7 @@ from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
+from thinwire.sync.state.spool import copy_out, release_pages
 from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
 
@@ -366,7 +367,10 @@ class ScriptReplica:
                     entries.get(f"model/{number}/{n}", p).dtype != p.dtype for n, p in weights
                 )
                 rest = deepcopy(entries[f"optimizer/{number}"])
-                load_state(optimizer, deepcopy(state), rest, casts)
+                if state:
+                    optimizer.state.clear()  # There may be no room for both states.
+                state = {index: copy_out(param_state) for index, param_state in state.items()}
+                load_state(optimizer, state, rest, casts)
                 write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
             old_scale = scaler.get_scale()
@@ -399,5 +403,6 @@ class ScriptReplica:
                     )
                 # Another optimizer's graph may still hold the tensor.
                 tensor.data.copy_(stored)
+                release_pages()
                 if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
                     self._has_trained[tensor] = True
