@@ -1,4 +1,4 @@
-"""The gradient codec's time, beside a copy of the vector.
+"""The gradient codec's time, beside a copy of the gradients.
 
 python -m bench.gradients.coding      # a minute; run nothing beside it
 """
@@ -13,14 +13,14 @@ from itertools import product
 from statistics import median
 
 import torch
-from thinwire.sync.gradients.padded import PaddedGradients
 from torch import nn
 
 from bench import stored
 from bench.gradients.gradients_page import NAME
 from tests.sync.in_memory import Exchange
 from thinwire.kernels import cpu
-from thinwire.sync.gradients.codec import BITS
+from thinwire.kernels.gradient_format import BITS
+from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS
 from thinwire.sync.reducer.mean import GradientMean
 
@@ -43,26 +43,27 @@ def measure(length: int, bits: int) -> dict[str, float]:
         times[name].append(1e3 * (time.thread_time() - began))
 
     source = torch.randn(TENSORS * length, generator=torch.Generator().manual_seed(0))
-    gradients = [part.clone() for part in source.split(length)]
-    padded = PaddedGradients([gradient.shape for gradient in gradients], source.device)
-    codec, vector = padded.codec, padded.vector
-    other = codec.encode(source.flip(0), bits)
+    mean = GradientMean([torch.empty(length) for _ in range(TENSORS)])
+    buckets = range(len(mean.buckets))
+    for p, part in zip(mean.params, source.flip(0).split(length), strict=True):
+        p.grad = part.clone()
+    others = [mean.encode(bucket, bits, 1.0).on_host() for bucket in buckets]
+    target = torch.zeros_like(source)
     for _ in range(REPEATS):
         with timed("copy"):
-            vector.copy_(source)
-    for _ in range(REPEATS):
-        for gradient, part in zip(
-            gradients, source.roll(len(times["step"])).split(length), strict=True
-        ):
-            gradient.copy_(part)
+            target.copy_(source)
+    for shift in range(REPEATS):
+        for p, part in zip(mean.params, source.roll(shift).split(length), strict=True):
+            p.grad.copy_(part)
         with timed("step"):
-            padded.read(gradients)
             with timed("encode"):
-                body = codec.encode(vector, bits)
-            codec.check(other, bits)
+                bodies = [mean.encode(bucket, bits, 1.0) for bucket in buckets]
+            for other in others:
+                other.check()
             with timed("apply"):
-                codec.apply(vector, [body, other], bits, 0, 0.5)
-            padded.write(gradients)
+                mean.begin_writing((), counts=True)
+                for bucket, pair in enumerate(zip(bodies, others, strict=True)):
+                    mean.apply(bucket, pair, bits, 1.0, MeanScaling(0.5))
     return {name: round(median(each), 3) for name, each in times.items()}
 
 

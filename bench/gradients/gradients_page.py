@@ -20,6 +20,10 @@ RATE = 100e6
 FLOAT16_HOOK = "torch's float16 hook"
 GRADIENT_HOOK = "gradient hook"
 TOP_K = "top-k"
+ALONE, DDP, FIRST, LATE = "alone", "ddp", "first", "late"
+FULL_RATE = "1gbit"
+LATE_AFTER = 4
+"""The second machine of the full fine-tuning starts after this step."""
 FURTHER_JOBS = {
     "distilbert": "DistilBERT on half of Banking77",
     "siren": "SIREN, a regression",

@@ -29,7 +29,7 @@ from thinwire.cli.signals import run_program
 COMMAND = "python -m bench.gradients.link"
 LR = FIRST_RATES["AdamW"]
 SETTINGS = (
-    *(Setting(GRADIENT_HOOK, LR, bits) for bits in (4, 2, 1, 0.5, 0.25)),
+    *(Setting(GRADIENT_HOOK, LR, bits) for bits in (4, 3, 2, 1, 0.5, 0.25)),
     Setting(FLOAT16_HOOK, LR),
     *(Setting("PowerSGD", LR, rank) for rank in (POWER_SGD_RANK, 2, 1)),
     *(Setting(TOP_K, LR, density) for density in (0.15, 0.06, 0.025)),

@@ -75,7 +75,8 @@ def float16_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Tr
 
 def gradient_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     wrapped = _wrapped(model)
-    wrapped.register_comm_hook(tw.GradientHookState(wrapped, bits=setting.size), tw.gradient_hook)
+    state = tw.GradientHookState(wrapped, bits=setting.size, optimizer=optimizer)
+    wrapped.register_comm_hook(state, tw.gradient_hook)
     yield wrapped, optimizer
 
 

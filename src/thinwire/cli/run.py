@@ -166,7 +166,7 @@ def run(
         float | None,
         typer.Option(
             metavar="BITS",
-            help="Keep at least this many bits per gradient element: 16, 8, 4, 2, 1, 0.5 or "
+            help="Keep at least this many bits per gradient element: 16, 8, 4, 3, 2, 1, 0.5 or "
             "0.25. More bits stay closer to one machine's model. The default is 0.5.",
             rich_help_panel=METHOD,
         ),

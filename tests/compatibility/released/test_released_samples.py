@@ -12,6 +12,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.compatibility.released.hook_program import one_rank
 from tests.compatibility.released.programs import (
     SIGNTOPK,
     Run,
@@ -34,6 +35,7 @@ from thinwire.local_steps.runtime import state_dict
 from thinwire.local_steps.store_rounds.reader import newest_model
 from thinwire.snapshots import content
 from thinwire.sync.connect.export import exported_state
+from thinwire.sync.gradients import hook_state
 from thinwire.sync.state.states import read_newest_state
 
 SAMPLES = Path(__file__).with_name("samples")
@@ -61,6 +63,8 @@ def near(expected: list[float]) -> Any:
 
 def test_a_new_format_needs_a_new_sample() -> None:
     assert (state_dict.FORMAT, content.FORMAT, content.LAST_ROUND) == (1, 4, 5)
+    hooks = (torch.load(file, weights_only=True) for file in SAMPLES.glob("*/hook/state.pt"))
+    assert {state["format"] for state in hooks} == {*range(1, hook_state.STATE_FORMAT + 1)}
     runs = [*SAMPLES.glob("*/bucket-*plain/run"), *SAMPLES.glob("*/machines/run")]
     buckets = [read(run, "run.json") for run in runs]
     assert {run.get("format", 1) for run in buckets} == set(range(1, layout.FORMAT + 1))
@@ -156,6 +160,19 @@ def test_the_state_of_synchronous_steps_gives_its_model_and_its_optimizer(sample
     state = Driver(store, 0.0).drive(read_newest_state(-1, lambda *_: None))
     assert state.entries["state/0/0"]["step"] == steps
     assert state.entries["state/0/0"]["exp_avg"].shape == model["0.weight"].shape
+
+
+@pytest.mark.network
+@samples("hook")
+def test_the_hook_sends_its_stored_residual_with_the_next_gradient(sample: Path) -> None:
+    stored = torch.load(sample / "state.pt", weights_only=True)
+    with one_rank(bits=16) as (model, state):
+        state.load_state_dict(stored)
+        model(torch.ones(64)).sum().backward()
+        assert state.state_dict()["steps"] == 6
+    for name, p in model.module.named_parameters():
+        residual = stored["tensors"][name]["residual"].float()
+        assert (p.grad.flatten() - 1 - residual).norm() < 0.02 * residual.norm()
 
 
 @samples("records")

@@ -291,8 +291,10 @@ def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:
     assert scripts_of(cluster)[1].last_exchange is not None
 
 
-def test_a_state_streams_to_a_newcomer_although_the_listeners_disk_is_full() -> None:
-    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=8), steps=30, free_bytes=1e7)
+@pytest.mark.parametrize("epoch", [0, 60], ids=["skips steps", "runs through them"])
+def test_a_state_streams_to_a_newcomer_although_the_listeners_disk_is_full(epoch: int) -> None:
+    machines = Hardware(1000, 4), Hardware(1000, 4, starts_at=40)
+    cluster = run_of(*machines, steps=60, free_bytes=1e7, epoch=epoch)
     first, second = scripts_of(cluster)
     assert second.last_exchange == first.last_exchange is not None
     assert second.saved["trained"].equal(first.saved["trained"])
@@ -327,10 +329,16 @@ def test_a_fault_during_the_stream_of_a_state_leaves_no_torn_model(
     assert all(each.saved["trained"].equal(survivors[0].saved["trained"]) for each in survivors)
 
 
-def test_a_full_disk_refuses_a_newcomer_that_is_far_behind_and_holds_up_nobody() -> None:
-    cluster = run_of(
-        Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7, epoch=30
-    )
+def test_a_full_disk_refuses_a_newcomer_whose_stream_has_failed(monkeypatch) -> None:
+    on_message = Machine.on_message
+
+    def without_streams(machine, process, name, is_after):
+        if name.startswith("STATE") and not machine.listens:
+            raise ConnectionError
+        on_message(machine, process, name, is_after)
+
+    monkeypatch.setattr(Machine, "on_message", without_streams)
+    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7)
     assert "the listener's disk has no room" in str(cluster.machines[1].errors[0])
     assert not cluster.store.names("states")
     assert seconds_of(cluster) < 1.02 * 4 * 30

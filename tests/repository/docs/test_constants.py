@@ -18,10 +18,10 @@ from thinwire.algorithm.default_method import (
 )
 from thinwire.coordination.plans import planner, ratio, slowdown, streak
 from thinwire.sync.costs import choice, link
-from thinwire.sync.gradients import layout, tiles, widths
+from thinwire.sync.gradients import layout, partition, tiles, widths
 from thinwire.sync.group import quorum
 from thinwire.sync.membership import decisions, review
-from thinwire.sync.reducer import buckets, skips
+from thinwire.sync.reducer import skips
 from thinwire.sync.state import repair, writer
 from thinwire.transport.peers import dialer
 
@@ -76,7 +76,7 @@ QUOTED = {
         f"its link is {choice.MIN_RECOVERY:g} times as fast",
         f"too slow for {choice.MIN_SLOW_SECONDS / 60:g} minutes",
         f"last {link.KEPT_SECONDS:g} seconds, or in the last {link.KEPT_TIMES} exchanges",
-        f"at most {buckets.MAX_BUCKET / 1e6:g}M entries",
+        f"at most {partition.MAX_BUCKET / 1e6:g}M entries",
         f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
         f"every review for {slowdown.MIN_SECONDS:g} seconds",
         f"over {100 * (slowdown.MIN_SLOWDOWN - 1):g}% slower",

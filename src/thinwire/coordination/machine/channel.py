@@ -57,7 +57,7 @@ BEGUN = "begun"
 TRAINED = "trained"
 STATUS_BYTES = 3072
 TransferKind = Literal[
-    "model", "frozen", "rounds", "send", "receive", "store", "store frozen", "state"
+    "model", "frozen", "rounds", "send", "receive", "store", "store frozen", "state", "stream"
 ]
 ACTIVITIES: dict[TransferKind, str] = {
     "model": "receives the run's model",
@@ -67,6 +67,7 @@ ACTIVITIES: dict[TransferKind, str] = {
     "receive": "receives a round's updates",
     "store": "stores the run's model in the background",
     "state": "stores the run's state",
+    "stream": "sends the run's state",
     "store frozen": "stores the run's frozen tensors in the background",
 }
 

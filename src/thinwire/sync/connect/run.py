@@ -78,7 +78,7 @@ def connect(
         folder: where a listener stores the run; by default `thinwire-run-PORT`.
         peer_port: False keeps a machine that joins from opening a port for other machines. A PORT
             or "HOST:PORT" fixes that port, so that a container can publish it.
-        min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 2, 1,
+        min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 3, 2, 1,
             0.5 or 0.25. By default it is 0.5. If the machines' values differ, the highest applies.
 
     Raises:

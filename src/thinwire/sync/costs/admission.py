@@ -33,8 +33,8 @@ MIN_PROGRESS = 0.25
 """A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
 """The bytes per parameter that a newcomer receives with local steps: the weights."""
-STATE_BYTES = 16
-"""The bytes per parameter with synchronous steps: the weights, and optimizer and codec state."""
+STATE_BYTES = 12
+"""The bytes per parameter with synchronous steps: the weights, and Adam's state."""
 NO_GAIN = (
     "with local steps the run would end no sooner than without this machine. To use them anyway, "
     "start the run with --sync updates"

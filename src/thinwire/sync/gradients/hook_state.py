@@ -9,6 +9,7 @@ residuals, which are rounded when they are loaded, and beside each an unused ent
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
@@ -21,7 +22,7 @@ from thinwire.sync.gradients.bucket import RESIDUAL_DTYPE
 
 STATE_FORMAT = 2
 """The format of `GradientHookState.state_dict`."""
-_DTYPES = {1: torch.float32, 2: RESIDUAL_DTYPE}
+_DTYPES = MappingProxyType({1: torch.float32, 2: RESIDUAL_DTYPE})
 """The dtype of the residuals in each format."""
 
 

@@ -175,7 +175,7 @@ class TableRows:
         tiles = torch.arange(stack.tiles, device=indices.device)[:, None]
         blocks += (stack.start - u.start + tiles * stack.stride) // BLOCK
         u.numbers.view(-1, BLOCK).index_fill_(0, blocks.ravel(), 0.0)
-        u.view(stack).scatter_(1, indices[:, :, None].expand_as(rows), rows)
+        u.view(stack)[tiles, indices] = rows
 
     def _decode(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the indices of the sent rows, and those rows."""

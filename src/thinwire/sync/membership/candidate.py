@@ -379,8 +379,7 @@ class Candidate:
         if offer.state != STREAMED:
             self._has_stream_failed = False
             return (yield from read_state(offer.state, progress))
-        link = self._member.link_for_state(View(*offer.view))
-        entries = yield from receive_state(link, want, offer.leader, progress)
+        entries = yield from receive_state(self._member.stream_link, want, offer.leader, progress)
         self._has_stream_failed = entries is None
         return None if entries is None else TrainingState(offer.steps, entries)
 

@@ -255,9 +255,8 @@ class Leader:
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         """Answers the machines that want to join, and adds those to the group that are due.
 
-        A machine whose state differs from the leader's gets the leader's state. If the group waits
-        for the machine, that state is streamed to it. Otherwise it is stored, so that training can
-        continue during the download.
+        A machine whose state differs from the leader's gets the leader's state as a stream. If
+        its last stream has failed, it is offered a stored state instead.
         """
         member = self._member
         replica = self._replica
@@ -271,48 +270,48 @@ class Leader:
             n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)
         }
         catching_up = {n for n, w in wants.items() if w.has_state and n not in admitted}
-        streamed = {n for n, w in admitted.items() if not w.needs_stored_state} - up_to_date
+        outdated = wants.keys() - up_to_date - catching_up
+        streamed = {name for name in outdated if not wants[name].needs_stored_state}
         entries = member.writer.entries_to_stream() if streamed else None
         streamed = set() if entries is None else streamed
         stored_state = StoredState()
-        if wants.keys() - up_to_date - catching_up - streamed:
+        if outdated - streamed:
             stored_state = yield from member.writer.store("state")
         if stored_state.why_not:
             for name in sorted(wants.keys() - up_to_date - streamed):
                 yield from self._refuse(name, wants[name], stored_state.why_not)
-            wants = admitted = {name: wants[name] for name in sorted(up_to_date | streamed)}
+            wants = {name: wants[name] for name in sorted(up_to_date | streamed)}
+            admitted = {name: want for name, want in admitted.items() if name in wants}
         member.has_met = True
         if member.group is None and member.bidder.is_outbid((yield from member.read_bids())):
             return  # Another machine has founded a group meanwhile, or has a better model.
-        offer = Offer(
-            replica.steps, stored_state.path, *member.assignment.to_json(), member.machine
-        )
+        paths = {name: STREAMED if name in streamed else stored_state.path for name in outdated}
+        offer = Offer(replica.steps, "", *member.assignment.to_json(), member.machine)
         offer = offer._replace(lineage=member.lineage.branches)
         for name in sorted(wants.keys() - admitted.keys()):
-            yield from self._offer(name, wants[name], offer, has_state=name not in catching_up)
-        if not admitted:
-            return
-        group = member.group or (yield from self._found_group(costs))
-        yield from group.admit(sorted({(w.machine, w.incarnation) for w in admitted.values()}))
-        offer = offer._replace(view=group.view, choice=member.choice or ())
-        for name, want in admitted.items():
-            answer = offer._replace(state=STREAMED) if name in streamed else offer
-            if not (yield from self._offer(name, want, answer, has_state=name not in up_to_date)):
+            if not (yield from self._offer(name, wants[name], offer, paths.get(name, ""))):
                 streamed.discard(name)
-                yield from mark_as_left(group.view, want.machine)
+        if admitted:
+            group = member.group or (yield from self._found_group(costs))
+            yield from group.admit(sorted({(w.machine, w.incarnation) for w in admitted.values()}))
+            offer = offer._replace(view=group.view, choice=member.choice or ())
+            for name, want in admitted.items():
+                if not (yield from self._offer(name, want, offer, paths.get(name, ""))):
+                    streamed.discard(name)
+                    yield from mark_as_left(group.view, want.machine)
         if entries is not None:
-            newcomers = {name: admitted[name].machine for name in sorted(streamed)}
-            progress = partial(member.transfers.update, "state")
-            yield from send_state(member.link_for_state(group.view), newcomers, entries, progress)
+            newcomers = {name: wants[name].machine for name in sorted(streamed)}
+            progress = partial(member.transfers.update, "stream")
+            yield from send_state(member.stream_link, newcomers, entries, progress)
             member.transfers.end()
 
-    def _offer(self, name: str, want: Want, offer: Offer, has_state: bool) -> StoreCoroutine[bool]:
-        """Answers a want; returns False if its machine has withdrawn it."""
-        if not has_state:
-            return (yield from post_offer(name, offer._replace(state="")))
+    def _offer(self, name: str, want: Want, offer: Offer, state: str) -> StoreCoroutine[bool]:
+        """Answers a want, with a state's path if it needs one; False if it has been withdrawn."""
+        if not state:
+            return (yield from post_offer(name, offer))
         position = self._replica.position
         steps = Lineage(want.lineage).steps_missing_in(self._member.lineage, want.trained, position)
-        if not (yield from post_offer(name, offer._replace(discarded=steps))):
+        if not (yield from post_offer(name, offer._replace(state=state, discarded=steps))):
             return False
         log_discarded(want.machine, steps, self._member.machine, position)
         return True

@@ -27,7 +27,7 @@ from thinwire.sync.group.group import QUIET_SECONDS, StepGroup
 from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
 from thinwire.sync.membership.lineage import Lineage
-from thinwire.sync.membership.meeting import Bid, Bidder, Standing, declare_local
+from thinwire.sync.membership.meeting import Bid, Bidder, Standing, can_answer, declare_local
 from thinwire.sync.state.replica import Replica
 from thinwire.sync.state.stream import Link
 from thinwire.sync.state.writer import StateWriter
@@ -187,21 +187,17 @@ class Member:
         self.writer.group_begins((yield from now()))
         return group
 
-    def link_for_state(self, view: View) -> Link:
-        """Returns the means to stream a state between two members of a view."""
-        driver = self.setup.driver
-        start_time = driver.system.monotonic()
+    @property
+    def stream_link(self) -> Link:
+        """The means to send or receive a state."""
+        changes = self.setup.driver.store.changes
+        assert changes is not None
+        return Link(self.setup.network, changes, self._is_lost)
 
-        def is_lost(machine: int, connection: Connection) -> bool:
-            time = driver.system.monotonic()
-            if machine in self.quorum.late() and time - connection.heard_at > QUIET_SECONDS:
-                return True
-            return bool(
-                self.quorum.gone(view, [machine], time - max(start_time, connection.heard_at))
-            )
-
-        assert driver.store.changes is not None
-        return Link(self.setup.network, driver.store.changes, is_lost)
+    def _is_lost(self, machine: int, connection: Connection) -> bool:
+        peer = self.setup.channel.view().peers.get(machine)
+        is_quiet = self.setup.driver.system.monotonic() - connection.heard_at > QUIET_SECONDS
+        return peer is not None and (not can_answer(peer) or (peer.is_late and is_quiet))
 
     def drop_group(self) -> None:
         """Drops out of the group without notifying the other members."""

@@ -80,7 +80,7 @@ class GradientMean:
         self.params = list(params)
         self.shapes = shapes_of(params, modules)
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)])).encode())
-        # Where a device has no kernels, only the gradient should travel, and not the codec's state.
+        # Where a device has no kernels, only the gradient should travel, and not the residual.
         self._device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
         self.residuals = new_residuals([p.numel() for p in params], self._device)
         parts = partition(self.shapes, least, most)
