@@ -152,6 +152,12 @@ class Mailbox:
             if tag.exchange > ended_exchange
             or ((tag.exchange, tag.view) == (ended_exchange, view) and tag.kind in kept_kinds)
         }
+        if len(self.connections) == 1:
+            # The only other member never needs its own messages back.
+            (other,) = self.connections
+            for tag, messages in self._messages.items():
+                if tag.exchange == ended_exchange:
+                    self._messages[tag] = {m: data for m, data in messages.items() if m != other}
         received = [
             m
             for m in self._timed_messages
