@@ -9,6 +9,7 @@ import pytest
 
 from tests.integration.cuda.host import CARDS, Host, torchrun
 from tests.sync.gradients import hook_program
+from thinwire.sync.common.memory import SCRATCH_BYTES
 
 SCRIPTS = Path(__file__).with_name("scripts")
 
@@ -31,16 +32,21 @@ def test_a_step_of_the_hook_neither_copies_to_the_host_nor_waits(host: Host, ran
     assert first["weights"] == second["weights"]
     assert first["losses"][-1] < first["losses"][0] / 2
     assert first["encodings"] > 0
-    assert first["copied"] == [0, 0]
+    to_card, to_host = first["copied"]
+    assert to_host == 0
+    assert to_card < 4096  # Only the kernels' tables of addresses.
     assert first["synchronizations"] == 0
 
 
 @pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
-def test_low_rank_factors_need_no_wait_no_more_memory_and_no_launch_per_layer(host: Host) -> None:
+def test_low_rank_factors_need_no_wait_a_buckets_memory_and_no_launch_per_layer(host: Host) -> None:
     command = [*torchrun(1), SCRIPTS / "low_rank_costs.py", host.folder]
     host.finish(host.start(command, *host.cards(1)))
     found = json.loads((host.folder / "end-0.json").read_text())
     shallow, deep, dense = (found[name] for name in ("shallow", "deep", "dense"))
     assert deep["launches"] < 1.01 * shallow["launches"]  # Their buckets end at other tensors.
     assert deep["synchronizations"] == 0
-    assert deep["peak_bytes"] <= dense["peak_bytes"]
+    assert deep["peak_bytes"] <= dense["peak_bytes"] + SCRATCH_BYTES * deep["largest_bucket"]
+    assert deep["peak_bytes"] < 3 * deep["entries"]
+    assert dense["peak_bytes"] < 0.7 * dense["entries"]
+    assert dense["launches"] <= 6 * dense["buckets"]

@@ -257,6 +257,9 @@ def what_the_hook_cannot_serve_is_named(device) -> None:
 
     with pytest.raises(tw.ConfigError, match=r"shape \(5, 4\) that the state's model lacks"):
         backward(nn.Embedding(5, 4), nn.Linear(1, 1))
+    capturing = mock.patch.object(hook, "is_capturing", return_value=True)
+    with capturing, pytest.raises(tw.ConfigError, match="CUDA graph cannot capture"):
+        Job(device).backward(0)
     sparse = nn.Embedding(5, 4, sparse=True)
     with pytest.raises(tw.ConfigError, match="sparse=False"):
         backward(sparse, sparse)

@@ -30,7 +30,12 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.base import host
-from thinwire.base.private_apis.torch import ignored_by_ddp, is_compiled_whole, norm_each
+from thinwire.base.private_apis.torch import (
+    ignored_by_ddp,
+    is_capturing,
+    is_compiled_whole,
+    norm_each,
+)
 from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_tiles import Factor, MeanScaling
@@ -202,6 +207,11 @@ class GradientHookState:
         return result
 
     def _begin_step(self, device: torch.device) -> None:
+        if is_capturing():  # A replay would read the kernels' addresses from freed host memory.
+            raise ConfigError(
+                "gradient_hook: a CUDA graph cannot capture the hook; capture only the model "
+                "inside DDP, with torch.cuda.make_graphed_callables"
+            )
         self._side.join()
         self._sent = []  # A failed backward pass may have left buckets behind.
         self._stages = []

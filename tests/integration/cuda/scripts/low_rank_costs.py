@@ -31,6 +31,9 @@ def costs(layers: int, bits: float) -> dict[str, int]:
         "launches": mock.launches.total() - launches,
         "synchronizations": mock.synchronizations() - synchronizations,
         "peak_bytes": torch.cuda.max_memory_allocated() - held,
+        "entries": sum(means[0].entries),
+        "buckets": len(means[0].entries),
+        "largest_bucket": max(means[0].entries),
     }
     assert all(a.grad.cpu().equal(b.grad) for a, b in zip(*(m.params for m in means), strict=True))
     return found
