@@ -33,7 +33,7 @@ def test_help_names_every_command_and_fits_80_columns(run):
     for arguments in ([], ["--help"]):
         code, out, err = run(*arguments)
         assert (code, err) == (0, "")
-        for command in app.registered_commands:
+        for command in (each for each in app.registered_commands if not each.hidden):
             assert (command.name or command.callback.__name__) in out
         for group in app.registered_groups:
             assert group.name in out
@@ -79,7 +79,16 @@ def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run
     panels = re.split(r"^[╭┌]", run("run", "--help")[1], flags=re.MULTILINE)
     options = [re.findall(r"^│ (--[\w-]+)", panel, re.MULTILINE) for panel in panels]
     common, *others = filter(None, options)
-    assert common == ["--listen", "--join", "--machines", "--log", "--help"]
+    assert common == [
+        "--hosts",
+        "--send",
+        "--listen",
+        "--join",
+        "--machines",
+        "--fresh",
+        "--log",
+        "--help",
+    ]
     assert [panel[0] for panel in others] == ["--sync", "--restart", "--key", "--min-bits"]
 
 

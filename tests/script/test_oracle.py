@@ -164,7 +164,9 @@ def test_one_machine_trains_if_parts_would_not_add_up(gradients, options, machin
 @pytest.mark.parametrize("change", [change for change, reason in CHANGES.items() if reason])
 def test_a_machine_that_trains_otherwise_is_refused(change, options, machines, monkeypatch):  # noqa: F811
     command = *forked.script(), "train.py"
-    script = Script(change=change, is_late=not options)
+    script = Script(
+        loader="in order" if options else "shuffled", change=change, is_late=not options
+    )
     started = start_both(script, machines, monkeypatch, command, first_options=options)
     logs = logs_of(*started)
     assert [each.returncode for each in started] == [0, 1], logs

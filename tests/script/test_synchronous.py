@@ -326,7 +326,9 @@ def test_a_first_machine_with_fsdp1_trains_alone(run) -> None:
 def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
     run.steps = 80
     Path("train.py").write_text(SLOWS_DOWN + SCRIPT.read_text())
-    outputs, logs = run.together("--speed 1", "--speed 1")
+    outputs, logs = run.together("--speed 1 --log log.jsonl", "--speed 1")
+    assert '"event": "step"' in Path("log-synchronous.jsonl").read_text()
+    assert '"event": "round"' in Path("log.jsonl").read_text()
     for log in logs:
         assert 0 < log.find(SYNCHRONOUS) < log.find("the machines take local steps, since even"), (
             log

@@ -157,12 +157,10 @@ def test_a_newcomer_that_needs_local_steps_does_not_end_a_machine_that_insists(p
     ended(first)
 
 
-def test_buffers_that_follow_the_samples_lead_to_local_steps_and_a_second_log(pair) -> None:
+def test_buffers_that_follow_the_samples_leave_the_training_to_one_machine(pair) -> None:
     pair.style = "centre"
-    _, logs = pair.together("--log log.jsonl")
-    assert "local steps, since the model's forward pass writes buffers" in logs[0]
-    assert '"event": "step"' in Path("log-synchronous.jsonl").read_text()
-    assert '"event": "round"' in Path("log.jsonl").read_text()
+    _, logs = pair.together()
+    assert all("since the model keeps writing buffers" in " ".join(log.split()) for log in logs)
 
 
 def test_options_hold_for_synchronous_steps_and_status_shows_an_evaluation(pair) -> None:

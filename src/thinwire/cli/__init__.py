@@ -23,6 +23,7 @@ from thinwire.cli.bucket import bucket_status
 from thinwire.cli.demos import demo
 from thinwire.cli.dev import bench, chaos
 from thinwire.cli.export import export
+from thinwire.cli.hosts.ssh import AGENT, HOST_TRIAL
 from thinwire.cli.invite import invite
 from thinwire.cli.key import key
 from thinwire.cli.research import simulate, topology, train
@@ -73,6 +74,8 @@ def _whole_app() -> typer.Typer:
     from thinwire.cli import hub
     from thinwire.cli.demos.demo.script import demo_lan
     from thinwire.cli.demos.hub import demo_hub
+    from thinwire.cli.hosts.agent import host_agent
+    from thinwire.cli.plan.trial import host_trial
 
     app = _app_with_run()
     # The help keeps this order: what starts a run, what follows it, and what ends it.
@@ -80,11 +83,13 @@ def _whole_app() -> typer.Typer:
     app.command()(invite)
     app.command()(key)
     app.command()(doctor.doctor)
-    app.command()(plan.plan)
+    app.command(context_settings=PARSING)(plan.plan)
     app.command()(status)
     app.command()(report.report)
     app.command()(stop)
     app.command()(export)
+    app.command(AGENT, hidden=True)(host_agent)
+    app.command(HOST_TRIAL, hidden=True)(host_trial)
 
     app.command(rich_help_panel=HUB)(hub.hub)
     app.command("hub-status", rich_help_panel=HUB)(hub.hub_status)
@@ -151,7 +156,7 @@ def _usage_error(error: Exception, message: str) -> str:
         message = f"{message.rstrip('.')}, not {errors()[0]['input']!r}"
     if message.startswith("No such command"):
         group = context.command if context is not None else typer.main.get_command(_whole_app())
-        names = sorted(getattr(group, "commands", {}))
+        names = sorted(getattr(group, "commands", {}).keys() - {AGENT, HOST_TRIAL})
         message = f"{message.partition('.')[0]}; choose from {', '.join(names)}"
     return f"{message.rstrip('.')}; see `{path} --help`"
 

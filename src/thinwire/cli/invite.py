@@ -133,7 +133,7 @@ def _renew_key(folder: Path) -> None:
     old_secret = invitation_in(folder).secret
     new_secret = os.urandom(SECRET)
     try:
-        if _is_served(folder):
+        if is_served(folder):
             raise ConfigError(f"a listener serves {folder}: stop it before you make a new key")
         seed = Registry(open_store(folder, key=folder / KEY_FILE)).find(0)
         if seed is not None:
@@ -152,7 +152,7 @@ def _renew_key(folder: Path) -> None:
         raise ConfigError(f"{error.filename} cannot be written: {error.strerror}") from None
 
 
-def _is_served(folder: Path) -> bool:
+def is_served(folder: Path) -> bool:
     """Returns whether a listener holds the lock of a folder; see `transport/listener/`."""
     with suppress(NoLocks), (folder / ".lock").open("a") as file:
         return not lock(file.fileno())

@@ -16,7 +16,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -27,15 +27,22 @@ from thinwire.base.platforms import native, signals_named
 from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
-from thinwire.cli.invitation import take_from_environment
+from thinwire.cli.hosts.ssh import HostName, parse_hosts_and_send
+from thinwire.cli.invitation import Invitation, take_from_environment
 from thinwire.cli.invite import key_of_listener
 from thinwire.cli.join.child import cannot_run
 from thinwire.errors import ConfigError
 from thinwire.script import prefix
 from thinwire.transport.listener.address import Address
 
+if TYPE_CHECKING:
+    from thinwire.cli.join.host import OtherMachines
+    from thinwire.cli.join.options import JoinOptions
+
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
+USUAL_PORT = "7077"
+"""The listener's port with `--hosts`, unless `--listen` names another."""
 MIN_BANDWIDTH = 1e5
 """The lowest value of `--max-bandwidth`, in bits per second."""
 INSIDE = "Put `thinwire run` inside it, right before torchrun or python"
@@ -61,6 +68,22 @@ def run(
         list[str],
         typer.Argument(metavar="COMMAND", help="Your training command, with its arguments."),
     ],
+    hosts: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST,...",
+            help="Send the working folder to these machines over SSH, and run the command there, "
+            "too. Write USER@HOST:FOLDER to name a login and a Python environment.",
+        ),
+    ] = None,
+    send: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="PATH",
+            help="With --hosts, also send this file or folder, which .gitignore excludes. This "
+            "option can be repeated.",
+        ),
+    ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
@@ -241,8 +264,12 @@ def run(
 ) -> None:
     """Train an unchanged script on several machines.
 
-    In join mode, each machine runs the command that works on it alone. The
-    first machine prints an invitation, with which others can join at any time:
+    In join mode, each machine runs the command that works on it alone. One
+    terminal starts all machines that you can reach with ssh:
+
+      thinwire run --hosts pc2,me@pc3 python train.py
+
+    Or the first machine prints an invitation, with which others join at any time:
 
       thinwire run --listen 7077 python train.py
       THINWIRE_JOIN=INVITATION thinwire run python train.py
@@ -259,19 +286,23 @@ def run(
     )
     settings = {name: preset_arguments.pop(name) for name in SETTINGS if name in preset_arguments}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
-    key_path = None if key is None else str(key.resolve())
     options: dict[str, Any] = {
         "preset": preset,
         "arguments": preset_arguments,
         "settings": settings,
-        "key": key_path,
+        "key": None if key is None else str(key.resolve()),
     }
     if log is not None:
         _check_log(log)
         options["log"] = str(log.absolute())
-    bandwidth_limit = None if max_bandwidth is None else _parse_bandwidth(max_bandwidth)
-    if bandwidth_limit is not None:
-        options["max_bandwidth"] = bandwidth_limit
+    if max_bandwidth is not None:
+        options["max_bandwidth"] = _parse_bandwidth(max_bandwidth)
+    host_names = _parse_hosts(
+        hosts, send, {"--machines": machines, "--machine": machine, "--key": key}
+    )
+    if host_names:
+        listen = listen or USUAL_PORT
+        machines = 1 + len(host_names)
     invitation = take_from_environment()
     alternatives: tuple[Address, ...] = ()
     if invitation is not None and join is None and listen is None:
@@ -302,14 +333,14 @@ def run(
             speed=speed,
             restarts=restart,
             is_fresh=fresh,
+            has_hosts=bool(host_names),
+            batch=join_options.batch if batch is None else batch,
             sync=sync,
             min_bits=min_bits,
             peer_port=parse_peer_port(
                 _peer_port(peer_port, no_peer_port), "--peer-port", join_options
             ),
         )
-        if batch is not None:
-            join_options = replace(join_options, batch=batch)
         check(join_options, command, options | {"key": key or invitation})
     elif sync is not None or min_bits is not None:
         raise ConfigError(
@@ -318,21 +349,14 @@ def run(
         )
     else:
         native.require_posix("DDP mode", "use join mode, with --listen PORT or an invitation")
-        if key_path:
-            read_key_file(key_path)
+        if options["key"]:
+            read_key_file(options["key"])
     # The check imports torch, which takes seconds.
     if preset or values or isinstance(preset_arguments.get("H"), tuple):
         _check_settings(options)
-    if workaround := _environment_workaround(command):
-        _warn(
-            "plain-ddp",
-            f"{Path(command[0]).name} may start ranks without this environment. Such ranks would "
-            f"run plain DDP{', unencrypted' * bool(key)}. {workaround}",
-        )
+    _warn_of_lost_environment(command, has_key=key is not None)
     if join_options is None:
         _start(command, options)
-    from thinwire.cli.join.machine import run_machine
-
     user_options = [
         ("--key", key),
         ("--batch", batch if machines is None else None),  # A fixed run stores this option.
@@ -345,20 +369,62 @@ def run(
     shared_options = [
         str(word) for option in user_options if option[1] is not None for word in option
     ]
+    with ExitStack() as stack:
+        others = None
+        if host_names:
+            from thinwire.cli.hosts.members import prepared_hosts
+
+            prepared = prepared_hosts(host_names, command, send or [], join_options, shared_options)
+            others = stack.enter_context(prepared)
+        code = _join(
+            join_options, command, options, shared_options, invitation, alternatives, others
+        )
+    native.exit_like(code)
+
+
+def _join(
+    join_options: JoinOptions,
+    command: list[str],
+    options: dict[str, Any],
+    shared_options: list[str],
+    invitation: Invitation | None,
+    alternatives: tuple[Address, ...],
+    others: OtherMachines | None,
+) -> int:
+    """Runs the command in join mode, and returns the exit code. See `run_machine`."""
+    from thinwire.cli.join.machine import run_machine
 
     def variables(join: dict[str, Any]) -> dict[str, str]:
         return _variables(options | {"join": join})
 
+    key = Path(options["key"]) if options["key"] else None
     with ExitStack() as stack:
         if key is None and join_options.listen is not None:
             key = key_of_listener(Path(join_options.where), join_options.listen, invitation)
         elif key is None and invitation is not None and join_options.by_port:
             key = stack.enter_context(invitation.key_file())
         options["key"] = key and str(key.resolve())
-        code = run_machine(
-            join_options, command, key, shared_options, variables, bandwidth_limit, alternatives
+        limit = options.get("max_bandwidth")
+        return run_machine(
+            join_options,
+            command,
+            key,
+            shared_options,
+            variables,
+            limit,
+            alternatives,
+            others=others,
         )
-    native.exit_like(code)
+
+
+def _parse_hosts(
+    hosts: str | None, send: list[Path] | None, conflicting: dict[str, object]
+) -> list[HostName]:
+    """Parses `--hosts`, with which none of the `conflicting` options may have a value."""
+    for name, value in conflicting.items():
+        if hosts is not None and value is not None:
+            raise ConfigError(f"--hosts counts and invites its machines itself; leave out {name}")
+    return parse_hosts_and_send(hosts, send)
 
 
 def _peer_port(address: str | None, is_forbidden: bool) -> bool | str:
@@ -395,6 +461,15 @@ def _unique_options(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
                 "leave one out"
             )
     return options
+
+
+def _warn_of_lost_environment(command: list[str], has_key: bool) -> None:
+    if workaround := _environment_workaround(command):
+        _warn(
+            "plain-ddp",
+            f"{Path(command[0]).name} may start ranks without this environment. Such ranks would "
+            f"run plain DDP{', unencrypted' * has_key}. {workaround}",
+        )
 
 
 def _environment_workaround(command: list[str]) -> str | None:

@@ -292,7 +292,8 @@ class Manager:
         That holds for a leader. The listener stores it as a member, too, since it has the folder.
         """
         member = self.member
-        is_current = self._candidate.freshness is Freshness.CURRENT and member.has_trained
+        has_model = member.has_trained or member.has_resumed
+        is_current = self._candidate.freshness is Freshness.CURRENT and has_model
         has_duty = member.leads or self._setup.identity.listens
         return is_current and has_duty and member.fallback is None and not self.is_newcomer
 

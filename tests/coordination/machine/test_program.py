@@ -43,6 +43,8 @@ def test_a_file_is_known_by_its_meaning(suffix, content, old, new, is_same) -> N
     [
         ("--lr 0.1 --flip", "--flip --lr=1e-1", []),
         ("--device cpu --out a --data /mnt/a", "--device cuda --out b --data /srv/b --bf16", []),
+        ("out-1", "out-2", []),
+        ("--loss l1", "--loss l2", ["--loss has another value"]),
         ("--lr 0.1", "--lr 0.2", ["--lr is 0.1 here, and 0.2 there"]),
         ("--flip", "", ["--flip is given only here"]),
         ("optim.name=x loss=l1", "optim.name=x loss=l2", ["loss has another value"]),

@@ -31,7 +31,7 @@ print(f"halves {halves}, saved {model.state_dict()['weight'][0, 0]}.")
 
 def readme_commands() -> list[str]:
     section = README.read_text().split("\n## ")[0]
-    return re.findall(r"^(.*thinwire run .*?) +#", section, re.MULTILINE)
+    return re.findall(r"^(.*thinwire run (?!--hosts).*?) +#", section, re.MULTILINE)
 
 
 @pytest.mark.network

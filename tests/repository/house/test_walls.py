@@ -255,7 +255,7 @@ ROOMS_OF_JOIN_MODE = {
     ),
     "script.join_mode": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
-        "stepping", "world",
+        "stepping", "trial", "world",
     ),
 }  # fmt: skip
 """Lowest first, as each package's docstring lists them."""

@@ -94,6 +94,13 @@ def changed_input(stored: bytes, progress: RunProgress) -> str:
     return ""
 
 
+def lacks_checkpoint(stored: bytes) -> bool:
+    """Returns whether a stored `InputRecord` shows that the command has no file to resume from."""
+    with suppress(ValueError, TypeError):
+        return not os.path.exists(InputRecord(*json.loads(stored)).saved)
+    return False
+
+
 def _has_changed(path: str, stamp: str, checksum: int | None) -> bool:
     # A missing input was temporary, or the script fetches it again.
     if stamp_of(path) in ("", stamp):

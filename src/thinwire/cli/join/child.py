@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import psutil
 
@@ -40,12 +40,14 @@ class Child:
 
     Args:
         channel: the folder that the command shares with this process.
+        on_stop: called when this process receives a stop signal.
 
     Attributes:
         stopped_by: the last stop signal that this process has received, or 0.
     """
 
-    def __init__(self, channel: FolderChannel) -> None:
+    def __init__(self, channel: FolderChannel, on_stop: Callable[[], None] = lambda: None) -> None:
+        self._on_stop = on_stop
         self._channel = channel
         self.stopped_by = 0
         self._tree = ProcessTree(channel.folder)
@@ -73,6 +75,7 @@ class Child:
     def _on_signal(self, number: int) -> None:
         if number in STOP_SIGNALS:
             self.stopped_by = number
+            self._on_stop()
         self._mark(number)
 
     def _mark(self, number: int) -> None:

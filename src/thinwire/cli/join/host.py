@@ -162,3 +162,16 @@ class PeerPort(Protocol):
 
     def close(self, keeps_states: bool) -> None:
         """Closes the port, and removes its folder unless it holds training states to keep."""
+
+
+class OtherMachines(Protocol):
+    """The machines that a listener starts and stops itself, as with `--hosts`."""
+
+    def start(self) -> None:
+        """Starts them, unless they were started before. The listener's port is open."""
+
+    def interrupt(self) -> None:
+        """Passes on a stop signal. A signal handler calls this."""
+
+    def end(self, has_finished: bool) -> None:
+        """Returns when they have ended. Unless the run has finished, it stops them."""

@@ -14,6 +14,7 @@ from thinwire.base.text import one_line
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
+from thinwire.cli.join.changes import lacks_checkpoint
 from thinwire.cli.join.experiment import (
     COMMAND_HAS_CHANGED,
     FOLLOWS,
@@ -105,7 +106,8 @@ class Launcher:
                 "with `thinwire stop`"
             )
         try:
-            settle_size(registry, decides=options.listen is not None or options.machine == 0)
+            decides = options.listen is not None or options.machine == 0
+            settle_size(registry, decides, is_stopped=options.has_hosts)
         except OtherSize:
             old_run = self._stored_run()
             is_other_kind = (old_run.numbering, old_run.data) != (registry.numbering, registry.data)
@@ -119,6 +121,8 @@ class Launcher:
         for machine, last in self._own_heartbeats(old_run).items():
             # A sidecar cannot restart its command later, and a rerun notebook cell should retrain.
             is_due = options.is_sidecar or (has_finished and last.state == "finished")
+            if options.has_hosts and not is_due:  # This saves all hosts a second start.
+                is_due = lacks_checkpoint(old_run.call(partial(old_run.stored_inputs, machine)))
             if is_due and (change := self._change(old_run, machine, last)):
                 self._replace_if_unused(old_run, change)
         if options.is_sidecar and has_finished:

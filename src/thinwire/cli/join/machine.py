@@ -38,7 +38,7 @@ from thinwire.cli.join.command import (
 )
 from thinwire.cli.join.experiment import NewExperiment
 from thinwire.cli.join.failover import Failover, Service
-from thinwire.cli.join.host import Admission, Claim, Command, RunProgress
+from thinwire.cli.join.host import Admission, Claim, Command, OtherMachines, RunProgress
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
 from thinwire.cli.join.passed_files import remove_passed_files
@@ -67,6 +67,7 @@ def run_machine(
     max_bandwidth: float | None = None,
     alternatives: Sequence[Address] = (),
     new_host: Callable[..., RealHost] | None = None,
+    others: OtherMachines | None = None,
 ) -> int:
     """Runs the command as one machine of a run, and returns the exit code from `Launcher.run`.
 
@@ -79,6 +80,7 @@ def run_machine(
         max_bandwidth: the user's limit for this machine's link, in bits per second.
         alternatives: other addresses of the listener that this machine joins.
         new_host: a factory to use instead of `RealHost`.
+        others: the machines that this listener starts itself, if any.
     """
     show_log()
     traffic = Traffic(max_bandwidth)
@@ -98,6 +100,7 @@ def run_machine(
         # A listener reads the store from its own disk, which is not network traffic.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
         host = new_host(options, command, str(store), shared, variables, traffic)
+        host.others = others
         try:
             return _launch(options, registry_for(options, store), host, key)
         except NewExperiment as old_run:
@@ -149,9 +152,12 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
         except NewExperiment:
             server.open()  # This ends a successor, and fails if another listener has the folder.
             raise
-        port = server.keeper()
+        port = server.keeper() if host.others is None else None
         server.open()
-        return launcher.run(port)
+        code = launcher.run(port)
+        if host.others is not None:
+            host.others.end(has_finished=code == 0)
+        return code
 
 
 def _begin_experiment(
@@ -176,6 +182,7 @@ class RealHost:
 
     Attributes:
         peer_port: the port of a machine that joins a listener; otherwise None.
+        others: the machines that a listener starts itself; otherwise None.
     """
 
     status_interval = 0.1
@@ -192,6 +199,7 @@ class RealHost:
         self.words = words
         self.traffic = traffic
         self.peer_port: RealPeerPort | None = None
+        self.others: OtherMachines | None = None
         self._options = options
         self._place = place
         self._shared = shared
@@ -245,6 +253,7 @@ class RealHost:
             "batch": options.batch,
             "elastic": options.is_elastic,
             "awaits_all": options.numbering == "fixed",
+            "has_hosts": options.has_hosts,
             "listens": options.listen is not None,
             "sync": options.sync,
             "min_bits": options.min_bits,
@@ -278,10 +287,17 @@ class RealHost:
         machine = options.machine
         total = "" if options.is_elastic else f" of {options.machines}"
         LOG.info("this is machine %d%s, and the run is kept in %s", machine, total, self._place)
-        if options.listen is not None and options.machines > 1:
+        if self.others is not None:
+            self.others.start()
+        elif options.listen is not None and options.machines > 1:
             self._invite(options, options.listen)
             if hint := why_unreachable(options.listen):
                 LOG.info("%s", hint)
+
+    def stop_arrives(self) -> None:
+        """Runs in the handler of a stop signal, while the command runs."""
+        if self.others is not None:
+            self.others.interrupt()
 
     def mention_firewall(self, channel: FolderChannel) -> None:
         """Logs why a listener may still be alone, if no other machine has ever reached it."""
@@ -327,7 +343,7 @@ class _RealCommand:
     def __init__(self, host: RealHost, channel: FolderChannel) -> None:
         self.channel = channel
         self._host = host
-        self._child = Child(channel)
+        self._child = Child(channel, host.stop_arrives)
         self._script: psutil.Process | None = None
 
     @property
@@ -348,7 +364,7 @@ class _RealCommand:
                 # Heartbeats continue, so to the other machines this looks like a slow start.
                 LOG.info("the command starts again from step 0, to shard its data")
                 self.channel.report(Status())
-                self._child = Child(self.channel)
+                self._child = Child(self.channel, self._host.stop_arrives)
                 code = self._child.run(self._host.words, environment)
             return code
         finally:

@@ -56,6 +56,7 @@ class JoinOptions:
             the user has chosen for it. The host 0.0.0.0 means the one that the listener sees.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
         is_fresh: whether a new run must begin, whatever the folder holds.
+        has_hosts: whether this listener starts and stops all other machines itself.
     """
 
     where: str
@@ -73,6 +74,7 @@ class JoinOptions:
     peer_port: bool | Address = True
     is_sidecar: bool = False
     is_fresh: bool = False
+    has_hosts: bool = False
 
     @property
     def is_elastic(self) -> bool:

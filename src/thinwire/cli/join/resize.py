@@ -17,7 +17,7 @@ from thinwire.cli.join.registry import HEARTBEATS, RUN, STATES, TRAINED, OtherSi
 SIZE_DEPENDENT_FOLDERS = ("machines/ranks", "machines/speeds", "machines/probes", "machines/plans")
 
 
-def settle_size(registry: Registry, decides: bool) -> None:
+def settle_size(registry: Registry, decides: bool, is_stopped: bool = False) -> None:
     """Resizes the stored run to the registry's number of machines, or waits for that, if needed.
 
     On return, the store holds either no run or a run of the expected size.
@@ -26,6 +26,7 @@ def settle_size(registry: Registry, decides: bool) -> None:
         registry: a registry that has not opened the run yet.
         decides: whether this machine does the resizing. That is the listener, or machine 0 in a run
             without a listener.
+        is_stopped: whether no machine can return to the run, even without `thinwire stop`.
 
     Raises:
         OtherSize: the run has a different size and cannot be resized, for example because it has
@@ -37,7 +38,7 @@ def settle_size(registry: Registry, decides: bool) -> None:
         old = Registry(registry.store, None, registry.system)
         old.seed = old.find() or 0
         changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
-        if (old.N != registry.N or changes_kind) and _can_resize(old, changes_kind):
+        if (old.N != registry.N or changes_kind) and _can_resize(old, changes_kind, is_stopped):
             if decides:
                 _resize(old, registry)
             else:
@@ -45,12 +46,13 @@ def settle_size(registry: Registry, decides: bool) -> None:
         registry.find()
 
 
-def _can_resize(old: Registry, changes_kind: bool) -> bool:
+def _can_resize(old: Registry, changes_kind: bool, is_stopped: bool) -> bool:
     old.call(old.poll)
     has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
     if changes_kind and (has_trained or any(seen.heartbeat.reached for seen in old.seen.values())):
         return False  # The scripts' checkpoints may count steps differently.
-    if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:
+    may_return = has_trained and not (old.stop or is_stopped)
+    if not old.seen or may_return or old.call(old.finisher) is not None:
         return False
     return not old.alive(old.seen, timing.TAKEOVER_TIMEOUT)
 

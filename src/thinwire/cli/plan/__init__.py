@@ -19,6 +19,7 @@ from thinwire.base.files import check_writable
 from thinwire.base.link import Link
 from thinwire.base.text import brief
 from thinwire.base.units import format_size
+from thinwire.cli.hosts.ssh import parse_hosts_and_send
 from thinwire.cli.mesh import group_code, mesh_code, of_ranks
 from thinwire.cli.output import bars, document, write_json
 from thinwire.cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
@@ -29,15 +30,34 @@ if TYPE_CHECKING:
     from thinwire.local_steps.simulate.plan import Cost, Job, Overlapped
     from thinwire.local_steps.simulate.plan_auto import AutoPlan
 
+OF_COMMAND = ("command", "hosts", "send", "json")
+"""The parameters of a plan that measures a command."""
+
 
 def plan(
+    context: typer.Context,
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[COMMAND]", help="Your training command, with its arguments."),
+    ] = None,
+    hosts: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST,...",
+            help="Also measure the command on these machines, and their links, over SSH.",
+        ),
+    ] = None,
+    send: Annotated[
+        list[Path] | None,
+        typer.Option(metavar="PATH", help="With --hosts, also send this ignored file or folder."),
+    ] = None,
     params: Annotated[
-        str,
+        str | None,
         typer.Option(
             help="The number of trained parameters, such as 350M or 1.1e9. With LoRA, count only "
             "the adapters."
         ),
-    ],
+    ] = None,
     step_time: Annotated[
         str | None,
         typer.Option(
@@ -146,6 +166,12 @@ def plan(
 ) -> None:
     """Estimate the speedup and the traffic of a run before you start it.
 
+    Given your command, this runs it for about a minute and then stops it. It
+    keeps none of the files that the command writes:
+
+      thinwire plan python train.py
+
+    Without a command, describe the job with --params and --step-time.
     With --join listener, this forecasts both synchronous steps and local steps,
     and says which the run would choose. Without --join, it compares the methods
     of DDP mode.
@@ -156,6 +182,13 @@ def plan(
       torchrun --nnodes 4 ... -m thinwire.cli plan --measure --params 1.1e9 ...
     """
     check_writable(json)
+    if command or hosts is not None or send:
+        _plan_command(context, command, hosts, send, json)
+        return
+    if params is None:
+        raise ConfigError(
+            "give your command, as in `thinwire plan python train.py`, or describe it with --params"
+        )
     through = None if join is None else meeting_place(join, measure, cores)
     if min_bits is not None:
         _check_min_bits(min_bits, through)
@@ -196,6 +229,30 @@ def plan(
         report(job, each, json, how_coded(coding, measure))
     else:
         report_joined(job, through, each, json, coding, min_bits)
+
+
+def _plan_command(
+    context: typer.Context,
+    command: list[str] | None,
+    hosts: str | None,
+    send: list[Path] | None,
+    json: Path | None,
+) -> None:
+    names = parse_hosts_and_send(hosts, send)
+    if not command:
+        raise ConfigError(
+            "--hosts needs your command, as in `thinwire plan --hosts pc2 python a.py`"
+        )
+    for option in context.command.params:
+        source = context.get_parameter_source(str(option.name))
+        if option.name not in OF_COMMAND and source is not None and source.name != "DEFAULT":
+            raise ConfigError(
+                f"{option.opts[0]} describes a job, but {brief(command[0])} begins a command that "
+                "is measured. Leave out one of the two"
+            )
+    from thinwire.cli.plan.table import plan_command
+
+    plan_command(command, names, send or [], json)
 
 
 def meeting_place(join: str, measure: bool, cores: int | None) -> RouteKind:

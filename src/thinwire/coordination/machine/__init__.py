@@ -1,1 +1,1 @@
-"""One machine of a run: its identity, the channel to its launcher, and its transfers."""
+"""One machine of a run: its identity, its program, its launcher's channel, and its transfers."""

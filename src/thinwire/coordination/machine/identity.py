@@ -23,6 +23,7 @@ class MachineId:
         listens: whether this machine is the listener.
         is_elastic: whether the run assigns numbers to its machines as they arrive.
         awaits_all: whether a new run fails instead of beginning without some of its machines.
+        skips_failed: whether such a run still begins without a machine that has failed.
     """
 
     machine: int
@@ -31,6 +32,7 @@ class MachineId:
     listens: bool = False
     is_elastic: bool = False
     awaits_all: bool = False
+    skips_failed: bool = False
 
     @property
     def is_numbered(self) -> bool:
@@ -47,4 +49,5 @@ class MachineId:
             options.get("listens", False),
             options.get("elastic", False),
             options.get("awaits_all", False),
+            options.get("has_hosts", False),
         )

@@ -15,7 +15,7 @@ import site
 import sys
 import sysconfig
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice, takewhile
@@ -55,19 +55,24 @@ class Inputs(NamedTuple):
 def report_inputs(channel: Channel, has_resumed: bool) -> None:
     """Tells the launcher this process's `Inputs`."""
     modules = local_modules().values()
-    paths = [*modules, *named_files().values(), *read_files()]
+    paths = [*modules, *named_files(sys.argv[1:]).values(), *read_files()]
     stamps = {}
     stamped = 0
     for path in dict.fromkeys(map(str, paths)):
         if stamped < MAX_STAMPED and (stamp := stamp_of(path)):
             stamps[path] = stamp
             stamped += int(stamp.partition(" ")[0])
+    variables = [name for name in variables_in(modules) if _may_change_training(name, paths)]
+    channel.mark(f"{INPUTS}.{os.getpid()}", json.dumps(Inputs(stamps, variables, has_resumed)))
+
+
+def variables_in(sources: Iterable[Path]) -> list[str]:
+    """Returns the names of the environment variables that some source files read."""
     names: set[str] = set()
-    for file in modules:
+    for file in sources:
         with suppress(OSError):
             names.update(map(bytes.decode, _VARIABLE.findall(file.read_bytes())))
-    variables = [name for name in sorted(names) if _may_change_training(name, paths)]
-    channel.mark(f"{INPUTS}.{os.getpid()}", json.dumps(Inputs(stamps, variables, has_resumed)))
+    return sorted(names)
 
 
 def stamp_of(path: str) -> str:
@@ -108,11 +113,11 @@ def local_modules() -> dict[str, Path]:
     return {name: file for name, file in files.items() if not _is_hidden(file)}
 
 
-def named_files() -> dict[str, Path]:
-    """Returns the inputs that this process's arguments name, by the option or their position."""
+def named_files(arguments: Sequence[str]) -> dict[str, Path]:
+    """Returns the inputs that a command's arguments name, by the option or their position."""
     files: dict[str, Path] = {}
     option = ""
-    for argument in sys.argv[1:]:
+    for argument in arguments:
         name, equals, value = argument.partition("=")
         if equals:
             option = name

@@ -21,6 +21,7 @@ from contextlib import suppress
 from functools import cache
 from itertools import count
 from pathlib import Path
+from string import digits
 from typing import Any, NamedTuple
 
 from thinwire.base.text import one_line
@@ -129,7 +130,8 @@ def own_program() -> Program:
         if parsed_bytes <= MAX_PARSED_BYTES:
             checksums.append(checksum_of_content(content, ".py"))
         modules[_file_of_module(name, file)] = " ".join(checksums)
-    paths = {f"the file of {option}": file for option, file in named_files().items()}
+    named = named_files(sys.argv[1:])
+    paths = {f"the file of {option}": file for option, file in named.items()}
     paths |= {_portable_name(file): file for file in read_files() if file not in paths.values()}
     texts = [(name, file) for name, file in paths.items() if file.suffix.lower() in TEXT_SUFFIXES]
     files = {
@@ -171,7 +173,10 @@ def arguments_in(words: Sequence[str]) -> dict[str, str]:
     positions = count(1)
     for word in words:
         if (match := _OPTION.fullmatch(word)) is None:
-            values.setdefault(option or f"argument {next(positions)}", []).append(word)
+            # Without a name, words such as out-1 and out-2 are taken for each machine's output.
+            is_kept = option or _NUMBER.fullmatch(word) or _names_file(word)
+            value = word if is_kept else word.rstrip(digits)
+            values.setdefault(option or f"argument {next(positions)}", []).append(value)
         elif match[2] is None:
             option = match[1]
             values.setdefault(option, [])

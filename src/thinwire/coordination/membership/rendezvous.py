@@ -103,7 +103,7 @@ def exchange_shapes(
             yield from store_shape()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
         waited = (yield Pause(next(pauses))) - start_time
-        if identity.awaits_all:
+        if identity.awaits_all and (may_come or not identity.skips_failed):
             start_wait.check(waited, ready=identity.machines - len(missing))
         elif waited > START_TIMEOUT or not may_come:
             for machine in missing:

@@ -19,8 +19,9 @@ from thinwire.base.warning import log_warning
 PASSES_BEFORE_WARNING = 3
 """The number of backward passes without a DDP wrapper after which a process warns."""
 NO_PROCESS_GROUP_WARNING = (
-    "this process trains without a process group, so `thinwire run` changes nothing. Start the "
-    "script as you would for DDP, such as `thinwire run torchrun --nproc-per-node 2 train.py`. "
+    "this process trains without a process group, so `thinwire run` changes nothing. To join "
+    "another machine, put its invitation into THINWIRE_JOIN, which is not set. On the first "
+    "machine, pass --hosts or --listen. If this is meant to be a DDP job, start it as usual. "
     "Without GPUs, Hugging Face's trainers also need use_cpu=True, and Accelerate cpu=True"
 )
 NO_DDP_WARNING = (

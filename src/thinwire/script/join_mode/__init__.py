@@ -11,6 +11,7 @@ Each module or subpackage imports only those listed above it:
     optimizers/   each optimizer's steps, alone or with rounds
     synchronous/  each optimizer's steps, with gradients that are averaged in every step
     stepping/     starts local steps or synchronous steps for an optimizer
+    trial/        measures the script for `thinwire plan`
     world.py      passes the script's events on to both kinds of steps
 
 Every process of a command imports the first four, so they import nothing heavy.

@@ -22,6 +22,7 @@ from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
+from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.local_steps.optimizer import LocalSGD
@@ -47,6 +48,7 @@ from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
 from thinwire.script.join_mode.stepping.questions import RankQuestions
 from thinwire.script.join_mode.stepping.synchronous import SynchronousStepping
+from thinwire.script.join_mode.trial.steps import Trial, end_trial, held_output
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import is_first_rank
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
@@ -119,6 +121,7 @@ class JoinedWorld(World):
             data.splitter.on_part = RankQuestions(
                 self.optimizer_registry, channel, self.script_steps
             ).part_begins
+        self._trial = Trial(data, self._with_reasons) if held_output() else None
         self._optimizers = 0
         self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
@@ -318,6 +321,8 @@ class JoinedWorld(World):
         if data.machine and channel is not None and not self._is_unshared:
             waiting = partial(await_earlier_machines, data.machine, channel, reason)
             of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())
+        if self._trial is not None:
+            end_trial(TrialResult(failure=f"no other machine can share the steps: {reason}"))
         self._is_unshared = True
         data.splitter.trains_alone()
         if is_first_rank():
@@ -351,7 +356,20 @@ class JoinedWorld(World):
         number = self.optimizer_registry.number_of(optimizer)
         for kind in self._kinds:
             if kind.attach(optimizer, number, models):
-                return
+                break
+        if self._trial is not None:
+            self._trial.watch(optimizer, models)
+
+    def _with_reasons(self, result: TrialResult) -> TrialResult:
+        """Adds to a trial's result what keeps the script from synchronous steps, and its length."""
+        session = self.synchronous.session
+        why_alone = self._data.step_sampler.cut.reason or (session.why_alone if session else "")
+        if not (why_alone or (self._data.splits_steps and result.capacity > 1)):
+            why_alone = "no torch DataLoader gives the steps batches that could be divided"
+        total_steps = self.reporter.tracker.status.steps if self.reporter else 0
+        return result._replace(
+            why_alone=why_alone, why_local=self.local.why_local, total_steps=total_steps
+        )
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Ends the rounds if this machine is alone or a new phase is due.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import functools
 import inspect
+import os
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
@@ -296,11 +297,16 @@ def machine_data() -> MachineData:
 
 def install_join_mode() -> None:
     """Sets up join mode in this process: the log, the seed and the patches."""
+    from thinwire.coordination.machine import trial
     from thinwire.coordination.state.trainings import last_finished
     from thinwire.script.join_mode.launcher import launcher_channel
     from thinwire.script.join_mode.watch.generators import set_default_seed
 
     show_log()
+    if trial.VARIABLE in os.environ:
+        from thinwire.script.join_mode.trial.steps import held_output
+
+        held_output()
     native.accept_stop()
     ON_CONNECT.append(_Patches.turn_off)
     # The trainings of a sweep that sets no seed must not all be the same.

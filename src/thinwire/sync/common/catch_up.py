@@ -73,5 +73,9 @@ class CatchUpWatch:
         self.first_step = 0
 
     def _report(self, new_paths: list[str]) -> None:
-        stamps = self._stamps | dict.fromkeys(new_paths)
-        self._channel.mark(f"{PASSED}.{os.getpid()}", json.dumps(stamps))
+        list_new_paths(self._channel, self._stamps, new_paths)
+
+
+def list_new_paths(channel: Channel, stamps: dict[str, str], new_paths: list[str]) -> None:
+    """Tells the launcher which paths to remove: those that keep their stamps, and the new ones."""
+    channel.mark(f"{PASSED}.{os.getpid()}", json.dumps(stamps | dict.fromkeys(new_paths)))

@@ -59,14 +59,19 @@ class HeldOutput:
     Args:
         is_loading: returns whether a dataset is running, whose files are a cache of its samples.
         on_new_path: called with all of `new_paths` before the script creates another one.
+        is_trial: whether the script never gets to write, so that no line of its logs is kept.
 
     Attributes:
         new_paths: the files and folders that the script has created meanwhile.
     """
 
     def __init__(
-        self, is_loading: Callable[[], bool], on_new_path: Callable[[list[str]], None]
+        self,
+        is_loading: Callable[[], bool],
+        on_new_path: Callable[[list[str]], None],
+        is_trial: bool = False,
     ) -> None:
+        self._is_trial = is_trial
         self._on_new_path = on_new_path
         self.new_paths: set[Path] = set()
         self._is_loading = is_loading
@@ -77,7 +82,14 @@ class HeldOutput:
         self._undo = ExitStack()
         self._divert_open_files()
         self._patch_files()
-        self._mark_printed_lines()
+        self.patch_libraries()
+        if not is_trial:
+            self._mark_printed_lines()
+
+    def patch_libraries(self) -> None:
+        """Holds back the output of the libraries that the script has imported so far."""
+        if (safetensors := sys.modules.get("safetensors.torch")) is not None:
+            self._patch(safetensors, "serialize_file", partial(self._write, "filename"))
         self._mute_metrics()
 
     def step_ends(self) -> None:
@@ -121,8 +133,6 @@ class HeldOutput:
         self._patch(builtins, "open", self._open)
         self._patch(io, "open", self._open)
         self._patch(torch, "save", partial(self._write, "f"))
-        if (safetensors := sys.modules.get("safetensors.torch")) is not None:
-            self._patch(safetensors, "serialize_file", partial(self._write, "filename"))
         for name in ("link", "symlink"):
             self._patch(os, name, partial(self._write, "dst"))
         for name in ("rename", "replace"):
@@ -167,7 +177,8 @@ class HeldOutput:
     def _remove(self, remove: Call, path: Any, *args: Any, **kwargs: Any) -> None:
         output = None if kwargs.get("dir_fd") is not None else _output_path(path)
         # A loop that removes the oldest file until few are left would otherwise never end.
-        if output is not None and self._is_protected(output) and output not in self._spared:
+        may_spare = self._is_trial or output not in self._spared
+        if output is not None and self._is_protected(output) and may_spare:
             self._spared.add(output)
         else:
             remove(path, *args, **kwargs)
@@ -178,10 +189,10 @@ class HeldOutput:
         is_plain = "+" not in mode and "opener" not in kwargs
         path = _output_path(file) if is_plain and "r" not in mode else None
         release: Callable[[IO[Any]], None]
-        if path is None or {"a", "b"} <= {*mode}:
+        if path is None or ({"a", "b"} <= {*mode} and not self._is_trial):
             return open_file(file, mode, *args, **kwargs)
         if "a" in mode:
-            kwargs["opener"] = lambda *_: _descriptor_of(f"{path}{SUFFIX}", "a")
+            kwargs["opener"] = lambda *_: _descriptor_of(str(self._held_log(path)), "a")
             release = partial(_switch_to, path, "a")
         elif "w" in mode and self._is_protected(path) and path.is_file():
             kwargs["opener"] = lambda *_: _open_temporary()
@@ -192,6 +203,9 @@ class HeldOutput:
         opened = open_file(file, mode, *args, **kwargs)
         self._open_files.append((ref(opened), release))
         return opened
+
+    def _held_log(self, path: Path) -> Path:
+        return Path(os.devnull if self._is_trial else f"{path}{SUFFIX}")
 
     def _start_anew(self, path: Path, file: IO[Any]) -> None:
         """Empties a new log that the script keeps writing, and lets it stay."""
@@ -207,7 +221,7 @@ class HeldOutput:
             file.flush()
             descriptor = file.fileno()
             self._undo.callback(_restore, ref(file), os.dup(descriptor))
-            _switch_to(Path(f"{path}{SUFFIX}"), "a", file)
+            _switch_to(self._held_log(path), "a", file)
 
     # Metrics.
 

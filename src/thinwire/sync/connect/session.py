@@ -34,6 +34,7 @@ from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, S
 from thinwire.coordination.machine.inputs import report_inputs
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
+from thinwire.coordination.membership.peers import just_ended
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
 from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.status import StatusTracker
@@ -408,8 +409,9 @@ class Session:
         start_time = REAL.monotonic()
         start_wait = StartWait(self._machines)
         while not self.is_stopping:
-            running = [p for p in self._channel.view().peers.values() if p.state in RUNNING]
-            ready = 1 + len(running)
+            peers = self._channel.view().peers
+            running = [peer for peer in peers.values() if peer.state in RUNNING]
+            ready = 1 + len(running) + len(just_ended(peers)) * self._options.identity.skips_failed
             if ready < self._machines and not any(peer.trains for peer in running):
                 start_wait.check(REAL.monotonic() - start_time, ready)
             elif not self._channel.has(UNDECIDED):

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.errors import ConfigError
 from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.kernels.gradient_tiles import Factor
@@ -116,6 +117,11 @@ class Bucket:
                 self._write_back(gradient.detach(), written)
 
     def _copy_of(self, gradient: Tensor) -> Tensor:
+        if gradient.is_sparse:
+            raise ConfigError(
+                "a gradient has become sparse after the first step, and only dense ones can be "
+                "averaged. Pass sparse=False, or take local steps with --sync updates"
+            )
         dtype = gradient.dtype if gradient.dtype in PARAM_DTYPES else torch.float32
         return torch.empty(gradient.shape, dtype=dtype, device=self.device).copy_(gradient.detach())
 

@@ -258,7 +258,8 @@ class MachineData:
     def _keeps_rng(self) -> bool:
         # A script without a loader draws its own batches, which must differ between machines.
         is_first_step = self.splitter.is_in_whole_first_step and self._may_split_steps()
-        if is_first_step and (self.splits_steps or self.roles.likeliest_training_loader()):
+        has_loader = self.splits_steps or self.activity.has_training_batch
+        if is_first_step and (has_loader or self.roles.likeliest_training_loader()):
             return True
         has_others = bool(self.plans) and len(self.plans[-1].members) > 1
         return self.is_elastic and self.machine == 0 and not has_others

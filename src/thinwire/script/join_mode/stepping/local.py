@@ -84,6 +84,9 @@ class LocalStepping(Stepping):
         optimizer_registry: the optimizers of this process.
         wrappers: tracks the script's DDP wrappers.
         train_mode: detects the end of an evaluation.
+
+    Attributes:
+        why_local: why this machine cannot take synchronous steps; "" if nothing is known.
     """
 
     def __init__(
@@ -99,7 +102,7 @@ class LocalStepping(Stepping):
         self._reporter = optimizer_registry.reporter
         self._wrappers = wrappers
         self._train_mode = train_mode
-        self._why_local = ""
+        self.why_local = ""
         self._has_logged_local = False
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
@@ -121,10 +124,10 @@ class LocalStepping(Stepping):
     def explain(self, reason: str) -> None:
         """Records why this machine cannot take synchronous steps, and tells the other machines."""
         refuse_if_asked(reason)
-        if not self._why_local and has_listener() and own_ranks()[0] == 0:
+        if not self.why_local and has_listener() and own_ranks()[0] == 0:
             self.refuse_if_others_insist(reason)
             training_driver().drive(unless_stopped(declare_local(reason)))
-        self._why_local = self._why_local or reason
+        self.why_local = self.why_local or reason
 
     def refuse_if_others_insist(self, reason: str) -> None:
         """Raises a ConfigError if this new machine needs local steps, but a running one refuses."""
@@ -142,7 +145,7 @@ class LocalStepping(Stepping):
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
         params = params_of(optimizer)
         rank, size = own_ranks()
-        self._why_local = plain.why_local or self._why_local
+        self.why_local = plain.why_local or self.why_local
         if plain.why_local:
             refuse_if_asked(plain.why_local)
         if not plain.has_trained:
@@ -258,9 +261,9 @@ class LocalStepping(Stepping):
             self._reporter.joins(protocol, script_steps, is_first=rank == 0)
         checks = []
         if rank == 0:
-            if self._why_local and not self._has_logged_local:
+            if self.why_local and not self._has_logged_local:
                 self._has_logged_local = True
-                log_local_steps(self._why_local)
+                log_local_steps(self.why_local)
             self._optimizer_registry.training_begins(script_steps)
             if (
                 board := follower.saves.board

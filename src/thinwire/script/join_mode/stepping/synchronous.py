@@ -97,7 +97,7 @@ class SynchronousStepping(Stepping):
         if not data.splits_steps:
             refuse_if_asked("its steps are not split")
             return False
-        reason = why_unsupported(optimizer, self._optimizer_registry.reporter is not None)
+        reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
         if reason:
             self._local.explain(reason)
             return False
@@ -210,7 +210,7 @@ class SynchronousStepping(Stepping):
         )
         is_only_one = all(params.isdisjoint(map(id, params_of(o))) for o in other_optimizers)
         is_new = optimizer not in self._follower.plain and not self._follower.rounds
-        is_plain = not (why_command_is_local() or why_unsupported(optimizer, True))
+        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
         return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
 
     def scaler(self) -> Any:

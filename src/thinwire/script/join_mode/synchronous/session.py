@@ -352,6 +352,11 @@ class SyncSession:
         if self._stepper is not None:
             self._stepper.manager.member.stop_splitting(reason)
 
+    @property
+    def why_alone(self) -> str:
+        """Why one machine must take all steps, as far as the first rank knows; otherwise ""."""
+        return "" if self._stepper is None else self._stepper.manager.member.why_alone
+
     def forget_times(self) -> None:
         """Discards this machine's step times, so that they are measured again."""
         self._times.forget()

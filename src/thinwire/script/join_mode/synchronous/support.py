@@ -56,7 +56,7 @@ def has_listener() -> bool:
     return str(command_options()["join"]["where"]).startswith(SCHEME)
 
 
-def why_unsupported(optimizer: Optimizer, has_launcher: bool) -> str:
+def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launcher: bool) -> str:
     """Returns why an optimizer whose steps are split cannot take them synchronously, or ""."""
     params = params_of(optimizer)
     if not has_listener():
@@ -73,7 +73,10 @@ def why_unsupported(optimizer: Optimizer, has_launcher: bool) -> str:
         return "the model or its optimizer is sharded among a machine's ranks"
     if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
         return "some weights are complex, or of a tensor subclass"
-    if any(p.grad is not None and p.grad.is_sparse for p in params):
+    # A table may get its first gradient in a later step.
+    tables = (m for model in models for m in model.modules() if getattr(m, "sparse", None) is True)
+    has_table = any(p.requires_grad for table in tables for p in table.parameters())
+    if has_table or any(p.grad is not None and p.grad.is_sparse for p in params):
         return "some gradients are sparse"
     if OPEN_BLOCKS:
         return "ranks may run out of inputs in a join() block"

@@ -72,6 +72,7 @@ class Activity:
         has_new_optimizer: whether there was no step since the start, or since the newest optimizer
             was created.
         has_loader: whether some loader has fed training.
+        has_training_batch: whether some loader was asked for a batch that is meant for training.
         has_rollouts: whether the script has trained on samples that its model generated.
         loaded_position: returns the position from a checkpoint that was loaded after the last step,
             or None.
@@ -83,6 +84,7 @@ class Activity:
         self.models: WeakSet[nn.Module] = WeakSet()
         self.has_new_optimizer = True
         self.has_loader = False
+        self.has_training_batch = False
         self.has_rollouts = False
         self.loaded_position: Callable[[], SavedPosition | None] = lambda: None
         self._has_used_per_machine_rng = False
@@ -209,6 +211,7 @@ class Activity:
 
     def on_training_batch(self) -> None:
         """Records that the script fetches a batch to train on."""
+        self.has_training_batch = True
         self._trailing_steps = 0
         self.use_per_machine_rng()
 

@@ -1,0 +1,14 @@
+"""Starts a command on other machines over SSH, for the option `--hosts`.
+
+A *host* is such a machine. One `ssh` process per host runs the *agent* there, and carries all of
+their messages, the files, and the output of the host's command.
+
+    members.py     makes the hosts the other machines of a run
+    group.py       handles all hosts of a command together
+    remote.py      follows one host, and connects to it again if it fails
+    ssh.py         the `ssh` command, which finds thinwire on the host
+    files.py       chooses the files and variables that a host needs
+    messages.py    what the two sides say to each other
+    agent.py       runs on the host
+    mirror.py      the host's copy of the working folder
+"""

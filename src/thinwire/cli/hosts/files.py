@@ -1,0 +1,158 @@
+"""Chooses what a host needs to run a command: files of the working folder, paths and variables."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import stat
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pathspec import GitIgnoreSpec
+
+from thinwire.base.text import brief
+from thinwire.cli.hosts.messages import Stamp, Survey
+from thinwire.cli.listener_key import KEY_FILE
+from thinwire.coordination.machine.inputs import named_files, variables_in
+from thinwire.coordination.machine.local_settings import is_local_setting
+from thinwire.errors import ConfigError
+
+LOGS = "thinwire-logs"
+"""The folder with each host's output."""
+SKIPPED_NAMES = (".git", ".hg", ".ssh", "__pycache__", "node_modules", LOGS)
+SKIPPED_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
+"""A folder with one of these entries is an environment, a cache or a run."""
+Rules = Sequence[tuple[Path, GitIgnoreSpec]]
+"""The patterns of each .gitignore file that applies, with its folder, from the outermost on."""
+
+
+class Workspace(NamedTuple):
+    """What a host needs, to run a command as it runs here.
+
+    Args:
+        command: the command, without the path of this machine's Python environment.
+        files: the stamp of each file to send, by its path in the working folder.
+        paths: the paths that the command names, and that are not sent.
+        variables: the environment variables that the sent sources read.
+    """
+
+    command: Sequence[str]
+    files: Mapping[str, Stamp]
+    paths: Sequence[str]
+    variables: Mapping[str, str]
+
+    def survey(self, login: str) -> Survey:
+        """Returns the `Survey` for a host. Hosts that share a home folder get separate copies."""
+        here = Path.cwd()
+        identity = os.fsencode(f"{socket.gethostname()} {here} {login}")
+        folder = f"{here.name}-{hashlib.sha256(identity).hexdigest()[:8]}"
+        program = self.command[0]
+        is_sent = Path(program).as_posix() in self.files
+        return Survey(folder, self.files, self.paths, "" if is_sent else program)
+
+
+def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspace:
+    """Returns the `Workspace` of a command; `included` has the values of `--send`.
+
+    Raises:
+        ConfigError: the working folder is the home folder, or an included path is not inside it.
+    """
+    here = Path.cwd()
+    if Path.home().is_relative_to(here):
+        raise ConfigError(
+            f"--hosts sends the working folder, which is {here}. Run it in your project's folder"
+        )
+    files = dict(_walk(here, _rules_above(here), ()))
+    for path in map(Path, map(os.path.abspath, included)):
+        if not (path.is_relative_to(here) and path.exists()):
+            raise ConfigError(
+                f"--send {brief(str(path))}: name a file or a folder inside the working folder, "
+                "or a link there that leads to it"
+            )
+        files |= _walk(path, None, ())
+    names = {path.relative_to(here).as_posix(): stamp for path, stamp in files.items()}
+    named = named_files(command[1:]).values()
+    unsent = [path for path in named if not any(file.is_relative_to(path) for file in files)]
+    paths = [path.relative_to(here) if path.is_relative_to(here) else path for path in unsent]
+    read = variables_in(path for path in files if path.suffix == ".py")
+    variables = {name: os.environ[name] for name in read if _is_shared_variable(name)}
+    words = [_portable_program(command[0]), *command[1:]]
+    return Workspace(words, names, [path.as_posix() for path in paths], variables)
+
+
+def _portable_program(program: str) -> str:
+    """Returns only the name of a program that is in this machine's Python environment."""
+    path = Path(os.path.abspath(program))
+    is_installed = os.sep in program and path.parent == Path(sys.executable).parent
+    return path.name.removesuffix(".exe") if is_installed else program
+
+
+def _is_shared_variable(name: str) -> bool:
+    value = os.environ.get(name)
+    # Variables such as HOME, PATH and USER describe a machine.
+    is_of_system = name in ("USER", "LOGNAME", "TERM", "DISPLAY", "LANG") or name.endswith("PATH")
+    return value is not None and not (
+        is_of_system or is_local_setting(name) or os.path.isabs(value)
+    )
+
+
+def _rules_above(folder: Path) -> Rules:
+    """Returns the rules of the folders between a repository's root and `folder`."""
+    for depth, root in enumerate([folder, *folder.parents]):
+        if (root / ".git").exists():
+            above = reversed(folder.parents[:depth])
+            rules = [rule for parent in above for rule in _rules_in(parent)]
+            # A project in an ignored folder, such as scratch/, is no part of that repository.
+            return () if _is_ignored(folder, True, rules) else rules
+    return ()
+
+
+def _rules_in(folder: Path) -> Rules:
+    with suppress(OSError):
+        text = (folder / ".gitignore").read_text("utf-8-sig", "surrogateescape")
+        return [(folder, GitIgnoreSpec.from_lines(text.splitlines()))]
+    return ()
+
+
+def _is_ignored(path: Path, is_folder: bool, rules: Rules) -> bool:
+    for folder, patterns in reversed(rules):
+        name = path.relative_to(folder).as_posix() + "/" * is_folder
+        if (is_ignored := patterns.check_file(name).include) is not None:
+            return is_ignored
+    return False
+
+
+def _walk(
+    path: Path, rules: Rules | None, parents: tuple[tuple[int, int], ...]
+) -> Iterator[tuple[Path, Stamp]]:
+    """Yields the files at or below a path, and follows links.
+
+    Args:
+        path: a file or a folder.
+        rules: the rules that apply to the path; None to ignore all .gitignore files.
+        parents: the device and inode of each folder that the walk is in, to detect a loop.
+    """
+    try:
+        status = path.stat()
+    except OSError:  # The link is broken, or the file was temporary.
+        return
+    is_folder = stat.S_ISDIR(status.st_mode)
+    if parents and _is_ignored(path, is_folder, rules or ()):
+        return
+    if stat.S_ISREG(status.st_mode):
+        yield path, (status.st_size, status.st_mtime_ns)
+    identity = (status.st_dev, status.st_ino)
+    if not is_folder or identity in parents or not os.access(path, os.R_OK):
+        return
+    names = sorted(os.listdir(path))
+    if parents and any(marker in names for marker in SKIPPED_MARKERS):
+        return
+    if rules is not None:
+        rules = [*rules, *_rules_in(path)]
+    for name in names:
+        if name not in SKIPPED_NAMES and not name.startswith("thinwire-run-"):
+            yield from _walk(path / name, rules, (*parents, identity))

@@ -1,0 +1,103 @@
+"""Forecasts a run from trials of its command, by the rules with which a run chooses its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from thinwire.base.link import Link
+from thinwire.cli.plan.joined import joined_plan
+from thinwire.coordination.machine.trial import TrialResult
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.local_steps.simulate.plan import USUAL_STEPS, Job
+from thinwire.local_steps.simulate.plan_auto import link_to_store
+from thinwire.sync.costs.choice import (
+    DEFAULT_MIN_BITS,
+    LOCAL,
+    SAFE_BITS,
+    StepCosts,
+    best_bits,
+    expected_overlap,
+    expected_wait,
+)
+
+LINKS = {
+    "Wi-Fi": Link(100e6, 0.002),
+    "1 Gbit/s": Link(1e9, 0.0002),
+    "10 Gbit/s": Link(10e9, 0.0001),
+}
+SMALL_LOSS = 0.1
+"""A cause is a bottleneck only if it takes more than this fraction of a step."""
+
+
+class RunForecast(NamedTuple):
+    """The forecast for some machines. The field names are keys of `--json`.
+
+    Args:
+        speedup: the steps per second, over those of the first machine alone.
+        bits: the width that the run would choose; 0 for local steps.
+        bottleneck: what costs the most time, beyond an ideal share of the computation.
+    """
+
+    speedup: float
+    bits: float
+    bottleneck: str
+
+
+def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
+    """Returns the forecast for machines with these trials, whose slowest link is `link`."""
+    own = trials[0]
+    ideal = 1 / sum(1 / trial.whole_seconds for trial in trials)
+    # Machines beyond a step's capacity stand by.
+    active = sorted(trials, key=lambda trial: trial.whole_seconds)[: own.capacity]
+    computing = _slowest_part(active)
+    job = Job(own.parameters, computing, len(active), link, steps=own.total_steps or USUAL_STEPS)
+    coding: dict[float, float] = {}
+    for width, seconds in (pair for trial in active for pair in trial.coding):
+        coding[width] = max(seconds, coding.get(width, 0.0))
+    bits: float = LOCAL
+    if not own.why_local:
+        costs = _step_costs(job, own, coding)
+        bits = best_bits(costs)
+    if bits == LOCAL:
+        waiting = joined_plan(job, "listener")[0].seconds / job.steps - computing
+        compressing = 0.0
+    else:
+        waiting = costs.link.latency + costs.transfer(bits) - costs.hidden(bits)
+        compressing = coding[bits]
+    seconds = computing + waiting + compressing
+    unshared = "batch size" if len(active) < len(trials) else "fixed costs"
+    losses = {"link": waiting, "compression": compressing, unshared: computing - ideal}
+    bottleneck = max(losses, key=losses.__getitem__)
+    if losses[bottleneck] <= SMALL_LOSS * seconds:
+        bottleneck = "none"
+    return RunForecast(own.whole_seconds / seconds, bits, bottleneck)
+
+
+def _step_costs(job: Job, own: TrialResult, coding: dict[float, float]) -> StepCosts:
+    entries = BLOCK * blocks_of(job.params)
+    passes = max(1.0, own.items / job.workers) if own.unit == "micro-batch" else 1.0
+    last_pass = job.step / passes if own.ranks == 1 else 0.0
+    return StepCosts(
+        step=job.step + coding[SAFE_BITS],
+        link=expected_wait(link_to_store(job), job.workers),
+        entries=entries,
+        overlap=expected_overlap(last_pass, entries),
+        factoring=max(0.0, coding[DEFAULT_MIN_BITS] - coding[SAFE_BITS]),
+    )
+
+
+def _slowest_part(trials: Sequence[TrialResult]) -> float:
+    """Deals a step's items to the machines, and returns the seconds that the slowest one takes."""
+    items = trials[0].items
+    counts = [1] * len(trials)
+
+    def seconds(machine: int, count: int) -> float:
+        fractions, times = zip(*trials[machine].parts, strict=True)
+        return float(np.interp(count / items, fractions, times))
+
+    for _ in range(items - len(trials)):
+        counts[min(range(len(trials)), key=lambda m: (seconds(m, counts[m] + 1), counts[m]))] += 1
+    return max(seconds(machine, count) for machine, count in enumerate(counts))

@@ -1,0 +1,169 @@
+"""`thinwire plan COMMAND` measures the user's own command, and prints one table of speedups."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from contextlib import ExitStack
+from fractions import Fraction
+from pathlib import Path
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
+from typer import echo
+
+from thinwire.base.link import Link
+from thinwire.base.log import show_log
+from thinwire.base.units import format_rate, format_seconds, format_size
+from thinwire.cli.hosts.files import find_workspace
+from thinwire.cli.hosts.group import Hosts
+from thinwire.cli.hosts.ssh import HostName
+from thinwire.cli.output import bars, document, write_json
+from thinwire.cli.plan.forecasts import LINKS, RunForecast, forecast_run
+from thinwire.cli.plan.trial import MeasuredHost, run_trial, run_trials
+from thinwire.cli.shells import command_line
+from thinwire.coordination.machine.trial import MACHINE_COUNTS, TrialResult
+
+WIDTH = 78
+TASK = "timing the command"
+BOTTLENECKS = {
+    "link": "the machines wait for each other's gradients",
+    "compression": "a step is too short for the work of packing and unpacking its gradient",
+    "fixed costs": "part of a step, such as the optimizer, does not shrink with its samples. A "
+    "larger batch gains more",
+    "batch size": "a step is too small for all machines to get a part",
+}
+
+
+def plan_command(
+    command: Sequence[str], names: Sequence[HostName], included: Sequence[Path], json: Path | None
+) -> None:
+    """Runs trials of a command, and prints its plan.
+
+    Args:
+        command: the training command.
+        names: the entries of `--hosts`.
+        included: the values of `--send`.
+        json: a file to which the plan is also written.
+    """
+    show_log()
+    own, others = _measure(command, names, included)
+    rows = _facts(own)
+    forecasts: dict[str, dict[str, RunForecast]] = {}
+    if not own.why_alone:
+        forecasts = _of_hosts(own, others) if others else _of_equal_machines(own)
+    for host in others:
+        speed = f"{format_rate(host.bandwidth)} and {format_seconds(host.round_trip)}"
+        step = format_seconds(host.result.whole_seconds)
+        rows[host.name] = f"{step} per step; {speed} over SSH; {_memory(host.result)}"
+    if json is not None:
+        results = [
+            {"machines": machines, "link": link, **forecast._asdict()}
+            for machines, row in forecasts.items()
+            for link, forecast in row.items()
+        ]
+        write_json(json, {**document("plan", None, results), "trial": own._asdict()})
+    _show_rows(rows)
+    if forecasts:
+        _show_table(forecasts)
+    if max((each.speedup for row in forecasts.values() for each in row.values()), default=0) <= 1:
+        echo("\nTrain this job on one machine.")
+    else:
+        logins = ",".join(name.login + f":{name.environment}".rstrip(":") for name in names)
+        sends = [word for path in included for word in ("--send", str(path))]
+        words = ["thinwire", "run", "--hosts", logins or "pc2", *sends, *command]
+        echo(f"\nTo train:  {command_line(words)}")
+
+
+def _measure(
+    command: Sequence[str], names: Sequence[HostName], included: Sequence[Path]
+) -> tuple[TrialResult, list[MeasuredHost]]:
+    with ExitStack() as stack:
+        hosts = None
+        if names:
+            hosts = stack.enter_context(Hosts(names, find_workspace(command, included)))
+            hosts.prepare()
+        drawn = stack.enter_context(bars())
+        drawn.add(TASK, 0)
+        own, others = (run_trial(command), []) if hosts is None else run_trials(command, hosts)
+        drawn.finish(TASK, f"stopped after {own.steps:,} steps")
+    return own, others
+
+
+def _of_equal_machines(own: TrialResult) -> dict[str, dict[str, RunForecast]]:
+    return {
+        str(count): {name: forecast_run([own] * count, link) for name, link in LINKS.items()}
+        for count in MACHINE_COUNTS
+    }
+
+
+def _of_hosts(
+    own: TrialResult, others: Sequence[MeasuredHost]
+) -> dict[str, dict[str, RunForecast]]:
+    """Returns the forecast with the first host, with the first two, and so on."""
+    forecasts = {}
+    for count, host in enumerate(others, 1):
+        bandwidth = min(each.bandwidth for each in others[:count])
+        slowest = Link(bandwidth, max(each.round_trip for each in others[:count]) / 2)
+        trials = [own, *(each.result for each in others[:count])]
+        forecasts[f"{count + 1}, adding {host.name}"] = {"your link": forecast_run(trials, slowest)}
+    return forecasts
+
+
+def _facts(own: TrialResult) -> dict[str, str]:
+    split = f"yes, by the {own.items} {own.unit}{'s' if own.unit == 'sample' else 'es'} of a step"
+    if own.why_alone:
+        split = f"no, since {own.why_alone}. Other machines could only shard the data, or stand by"
+    elif own.why_local:
+        split += f". It takes local steps, since {own.why_local}"
+    times = [f"{format_seconds(own.whole_seconds)} whole"]
+    for fraction, seconds in reversed(own.parts[:-1]):
+        times.append(f"{format_seconds(seconds)} for {Fraction(fraction).limit_denominator(16)}")
+    return {
+        "trains": f"{own.parameters:,} parameters, on {own.device}",
+        "splits": split,
+        "step": ", ".join(times),
+        "memory": _memory(own),
+    }
+
+
+def _memory(result: TrialResult) -> str:
+    sizes = (
+        f"adds {format_size(result.needed_bytes)}, and {format_size(result.free_bytes)} are free"
+    )
+    if result.needed_bytes <= result.free_bytes:
+        return f"enough: thinwire {sizes}"
+    if result.device == "cpu":
+        return f"too little: thinwire {sizes}"
+    return f"too little on the GPU: thinwire {sizes}, so it would compress on the host"
+
+
+def _show_rows(rows: dict[str, str]) -> None:
+    width = 2 + max(map(len, rows))
+    for name, text in rows.items():
+        wrapper = textwrap.TextWrapper(WIDTH, name.ljust(width), " " * width)
+        echo(wrapper.fill(text))
+
+
+def _show_table(forecasts: dict[str, dict[str, RunForecast]]) -> None:
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, leading=1)
+    table.add_column("machines")
+    for link in next(iter(forecasts.values())):
+        table.add_column(link)
+    for machines, row in forecasts.items():
+        table.add_row(machines, *map(_cell, row.values()))
+    echo("\nExpected speedup over this machine, with the gradients' width and bottleneck:\n")
+    Console(highlight=False, markup=False).print(table)
+    found = {forecast.bottleneck for row in forecasts.values() for forecast in row.values()}
+    if legend := {name: text for name, text in BOTTLENECKS.items() if name in found}:
+        echo()
+        _show_rows(legend)
+
+
+def _cell(forecast: RunForecast) -> str:
+    method = (
+        f"{forecast.bits:g} bit{'s' * (forecast.bits != 1)}" if forecast.bits else "local steps"
+    )
+    bottleneck = "" if forecast.bottleneck == "none" else f"\n{forecast.bottleneck}"
+    return f"{forecast.speedup:.1f}x, {method}{bottleneck}"

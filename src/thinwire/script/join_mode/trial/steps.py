@@ -1,0 +1,173 @@
+"""Times a script's whole steps and their parts for `thinwire plan`, and then ends the script.
+
+The script trains alone, but under plans that give it only a part of each step. The sizes take
+turns, so that a job or a machine whose speed drifts affects all of them alike. The model is thrown
+away, and so is everything that the script writes.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import statistics
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from itertools import cycle
+from pathlib import Path
+from typing import Any, NoReturn
+
+from torch import nn
+from torch.optim import Optimizer
+
+from thinwire.base.command import ON_CONNECT
+from thinwire.base.private_apis.torch import never_compiled
+from thinwire.base.system import REAL
+from thinwire.coordination.machine.trial import MACHINE_COUNTS, VARIABLE, TrialResult
+from thinwire.coordination.plans.plan import Plan
+from thinwire.local_steps.worker.held import params_of, training_in
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.script.join_mode.process.store import of_first_rank
+from thinwire.script.join_mode.trial.device_costs import (
+    coding_seconds,
+    memory_needs,
+    wait_for_device,
+)
+from thinwire.sync.common.catch_up import list_new_paths
+from thinwire.sync.common.held_output import HeldOutput
+
+WARM_UP_STEPS = 2
+STEPS_OF_TURN = 4
+"""The number of steps in a row that have the same size."""
+MIN_SECONDS = 10.0
+MAX_SECONDS = 45.0
+ENOUGH_STEPS = 24
+"""A trial ends after `MAX_SECONDS`, or after `MIN_SECONDS` if each size has this many steps."""
+USES_CONNECT = "the script calls thinwire.connect, whose steps only its own loop can split"
+
+
+@cache
+def held_output() -> HeldOutput | None:
+    """Discards all that the script writes from now on; returns None unless this is a trial."""
+    channel = launcher_channel()
+    if VARIABLE not in os.environ or channel is None:
+        return None
+    ON_CONNECT.append(partial(end_trial, TrialResult(failure=USES_CONNECT)))
+    return HeldOutput(lambda: False, partial(list_new_paths, channel, {}), is_trial=True)
+
+
+def _write(result: TrialResult) -> None:
+    if own_ranks()[0] == 0:
+        Path(os.environ[VARIABLE]).write_text(result.text)
+
+
+def end_trial(result: TrialResult) -> NoReturn:
+    """Writes a trial's result, and ends this process."""
+    _write(result)
+    os._exit(0)  # An exception would let the script save a checkpoint, or carry on.
+
+
+class Trial:
+    """Follows the steps of a script's optimizers. The first one's steps are those that it times.
+
+    Args:
+        data: the loaders and the plans of this process.
+        describe: adds the reasons and the training's length to a result.
+    """
+
+    def __init__(self, data: MachineData, describe: Callable[[TrialResult], TrialResult]) -> None:
+        self._data = data
+        self._describe = describe
+        self._optimizers: list[Optimizer] = []
+        self._models: list[nn.Module] = []
+        self._seconds: defaultdict[float, list[float]] = defaultdict(list)
+        self._counts = cycle((1, *MACHINE_COUNTS))
+        self._steps = 0
+        self._start_time = 0.0
+        self._last_time = 0.0
+        self._eval_forwards = 0
+        self._seen_parts = 0
+        atexit.register(self._script_ends)
+
+    def watch(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        """Adds an optimizer that is about to take its first step."""
+        output = held_output()
+        assert output is not None
+        output.patch_libraries()  # The script has imported them by now.
+        self._data.splitter.whole_steps.end()
+        self._optimizers.append(optimizer)
+        self._models += models
+        optimizer.register_step_post_hook(never_compiled(self._step_ends))
+
+    def _step_ends(self, optimizer: Optimizer, *_: Any) -> None:
+        if optimizer is self._optimizers[0]:
+            wait_for_device(params_of(optimizer)[0].device)
+            self._time_step()
+        if self._steps >= WARM_UP_STEPS and of_first_rank(self._has_enough, *own_ranks()):
+            end_trial(self._result())
+        if optimizer is self._optimizers[0]:
+            self._choose_size()
+            self._last_time = REAL.monotonic()
+
+    def _time_step(self) -> None:
+        splitter = self._data.splitter
+        parts = list(splitter.parts)[min(-1, self._seen_parts - splitter.count) :]
+        self._seen_parts = splitter.count
+        fraction = statistics.mean(part.fraction for part in parts)
+        eval_forwards = self._data.activity.counts.eval_forwards
+        self._steps += 1
+        if self._steps <= WARM_UP_STEPS:
+            self._start_time = REAL.monotonic()
+        elif eval_forwards == self._eval_forwards:
+            self._seconds[fraction].append(REAL.monotonic() - self._last_time)
+        self._eval_forwards = eval_forwards
+
+    def _choose_size(self) -> None:
+        step_sampler = self._data.step_sampler
+        is_due = self._steps >= WARM_UP_STEPS and (self._steps - WARM_UP_STEPS) % STEPS_OF_TURN == 0
+        if not (is_due and self._data.splits_steps and step_sampler.plans):
+            return
+        capacity = max(1, step_sampler.cut.capacity)
+        count = next(count for count in self._counts if count < 2 * capacity)
+        plan = step_sampler.plans[-1]
+        step_sampler.plans = [Plan.equal(plan.unit, range(min(count, capacity)), len(plan.shares))]
+
+    def _has_enough(self) -> bool:
+        seconds = REAL.monotonic() - self._start_time
+        if len(self._seconds[1.0]) < STEPS_OF_TURN:
+            return False
+        has_all = self._steps > ENOUGH_STEPS * len({1, *self._sizes()})
+        return seconds > (MIN_SECONDS if has_all else MAX_SECONDS)
+
+    def _sizes(self) -> list[float]:
+        return sorted(fraction for fraction, seconds in self._seconds.items() if len(seconds) > 1)
+
+    def _result(self) -> TrialResult:
+        params = list({id(p): p for o in self._optimizers for p in training_in(o)}.values())
+        cut = self._data.step_sampler.cut
+        # The first step of a size may compile, or allocate memory.
+        parts = [(size, statistics.mean(self._seconds[size][1:])) for size in self._sizes()]
+        needed_bytes, free_bytes = memory_needs(params)
+        result = TrialResult(
+            parameters=sum(p.numel() for p in params),
+            steps=self._steps,
+            parts=parts,
+            items=cut.items,
+            unit=cut.unit,
+            capacity=cut.capacity,
+            ranks=own_ranks()[1],
+            device=params[0].device.type,
+            needed_bytes=needed_bytes,
+            free_bytes=free_bytes,
+        )
+        result = self._describe(result)
+        if result.why_alone or result.why_local:
+            return result
+        coding = coding_seconds(params, self._models, on_host=needed_bytes > free_bytes)
+        return result._replace(coding=list(coding.items()))
+
+    def _script_ends(self) -> None:
+        if 1.0 in self._sizes():
+            _write(self._result())
