@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.base.files import encoding_of, private
+from thinwire.base.files import encoding_of, private, sync_folder
 from thinwire.base.platforms import native
 from thinwire.base.units import LINE
 from thinwire.base.warning import log_warning
@@ -215,6 +215,10 @@ def make_key_file(path: Path, random: Callable[[int], bytes] = os.urandom) -> Sh
     try:
         with open(path, "x", encoding="ascii", opener=private) as file:
             file.write(f"thinwire-key-1 {secret.hex()}\n")
+            # Nothing that the key encrypts would open if a power cut left this file empty.
+            file.flush()
+            os.fsync(file.fileno())
+        sync_folder(Path(path).parent)
     except FileExistsError:
         try:
             there = f"with fingerprint {read_key_file(path).fingerprint}"

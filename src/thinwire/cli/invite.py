@@ -24,6 +24,7 @@ from thinwire.cli.listener_key import (
     secret_of_directory,
 )
 from thinwire.cli.old_runs import OLD, set_aside, shortest
+from thinwire.cli.place import run_folder_here
 from thinwire.cli.shells import command_line, for_any_machine, quoted
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
@@ -61,7 +62,7 @@ def invite(
     Keep the invitation secret: anyone who has it can read and change the model.
     It stays valid for later runs in this directory, until you pass --new-key.
     """
-    folder = folder or _run_folder_here()
+    folder = folder or run_folder_here()
     public_address = None if address is None else Address.of(address)
     if new_key:
         _renew_key(folder)
@@ -71,18 +72,6 @@ def invite(
         if public_address is None
         else Invitation(public_address, invitation.secret).text
     )
-
-
-def _run_folder_here() -> Path:
-    """Returns the only listener folder in the working directory, or raises a ConfigError."""
-    candidates = Path().glob("thinwire-run-*")
-    folders = sorted(path for path in candidates if path.is_dir() and OLD not in path.name)
-    if len(folders) != 1:
-        raise ConfigError(
-            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: pass the listener's "
-            "folder as an argument"
-        )
-    return folders[0]
 
 
 def invitation_in(folder: Path) -> Invitation:
@@ -133,7 +122,7 @@ def _renew_key(folder: Path) -> None:
     old_secret = invitation_in(folder).secret
     new_secret = os.urandom(SECRET)
     try:
-        if is_served(folder):
+        if _is_served(folder):
             raise ConfigError(f"a listener serves {folder}: stop it before you make a new key")
         seed = Registry(open_store(folder, key=folder / KEY_FILE)).find(0)
         if seed is not None:
@@ -152,7 +141,7 @@ def _renew_key(folder: Path) -> None:
         raise ConfigError(f"{error.filename} cannot be written: {error.strerror}") from None
 
 
-def is_served(folder: Path) -> bool:
+def _is_served(folder: Path) -> bool:
     """Returns whether a listener holds the lock of a folder; see `transport/listener/`."""
     with suppress(NoLocks), (folder / ".lock").open("a") as file:
         return not lock(file.fileno())

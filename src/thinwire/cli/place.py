@@ -26,6 +26,7 @@ from thinwire.cli.invitation import (
     take_from_environment,
 )
 from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.cli.old_runs import OLD
 from thinwire.cli.reach import find_listener
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import HOST_AND_PORT, SCHEME, Address
@@ -37,6 +38,15 @@ Place = Annotated[
         envvar=VARIABLE,
         help="The run's folder, its bucket's URL, or its listener's HOST:PORT. An invitation also "
         "works, but is safer in the environment variable.",
+    ),
+]
+PlaceOrHere = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[PLACE]",
+        envvar=VARIABLE,
+        help="The run's folder, its bucket's URL, or its listener's HOST:PORT. The default is the "
+        "invitation in the environment variable, or else ./thinwire-run-PORT.",
     ),
 ]
 Key = Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")]
@@ -84,6 +94,18 @@ def place_of(text: str) -> str:
             "a scheme, and with an IPv6 address in brackets. If you mean a folder, put ./ before it"
         )
     return str(place)
+
+
+def run_folder_here() -> Path:
+    """Returns the only listener folder in the working directory, or raises a ConfigError."""
+    candidates = Path().glob("thinwire-run-*")
+    folders = sorted(path for path in candidates if path.is_dir() and OLD not in path.name)
+    if len(folders) != 1:
+        raise ConfigError(
+            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: pass the listener's "
+            "folder as an argument"
+        )
+    return folders[0]
 
 
 def may_be_host(text: str) -> bool:

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from thinwire.cli.output import echo
 from thinwire.cli.overview import overview
-from thinwire.cli.place import Key, Place, place_and_key, place_of
+from thinwire.cli.place import Key, PlaceOrHere, place_and_key, place_of, run_folder_here
 from thinwire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ UNHEALTHY = 3
 
 
 def status(
-    place: Place,
+    place: PlaceOrHere = None,
     key: Key = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Refresh every few seconds until the run ends.")
@@ -44,7 +44,7 @@ def status(
     """
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL
 
-    registry = open_run(place, key)
+    registry = open_run(str(run_folder_here()) if place is None else place, key)
     summary = overview(registry)
     while True:
         if as_json:
@@ -71,7 +71,7 @@ def status(
             registry.call(registry.poll)
 
 
-def stop(place: Place, key: Key = None) -> None:
+def stop(place: PlaceOrHere = None, key: Key = None) -> None:
     """Stop all machines of a run, and wait until they have stopped.
 
     After a last exchange, each script receives SIGTERM so that it can save, and
@@ -81,7 +81,7 @@ def stop(place: Place, key: Key = None) -> None:
     from thinwire.cli.join.heartbeat import BY_REQUEST, ENDED
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
-    registry = open_run(place, key)
+    registry = open_run(str(run_folder_here()) if place is None else place, key)
     registry.call(registry.poll, 0)
     if registry.call(registry.finisher, 0) is not None and not registry.alive(
         registry.seen, TAKEOVER_TIMEOUT

@@ -8,6 +8,7 @@ or begins to train, so a launcher or a data loader's worker process never pays f
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Any
 
@@ -54,6 +55,11 @@ def in_safetensors(module: Any) -> None:
 
     watch_saves(module, "save_file", "tensors", "filename")
     watch_saves(module, "save", "tensors", "filename")  # `save` returns bytes, and has no file.
+    if "THINWIRE_TRIAL" in os.environ:
+        from thinwire.script.join_mode.trial.steps import held_output
+
+        if (output := held_output()) is not None:
+            output.patch_libraries()
 
 
 def in_keras(module: Any) -> None:

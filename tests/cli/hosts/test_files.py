@@ -51,15 +51,25 @@ def test_ignored_files_environments_and_runs_stay_here() -> None:
 
 
 def test_a_command_keeps_its_words_and_variables_but_not_its_environment(monkeypatch) -> None:
-    source = "os.environ['RATE'], os.getenv('HOME'), os.getenv('HF_TOKEN'), os.getenv('UNSET')"
+    source = "os.environ['RATE'], os.getenv('HOME'), os.getenv('BOT_TOKEN'), os.getenv('UNSET')"
     write({"a.py": source, ".gitignore": "data\nout\n", "data/x": "", "out/x": "", "../b.csv": ""})
-    for name in ("RATE", "HF_TOKEN", "UNREAD"):
+    for name in ("RATE", "BOT_TOKEN", "UNREAD"):
         monkeypatch.setenv(name, "1")
-    words = ["a.py", "--data=data", "--out", "out", "../b.csv", "new.pt"]
-    workspace = find_workspace([sys.executable, *words], [])
-    assert workspace.command == [Path(sys.executable).name, *words]
+    words = [
+        "--data=data",
+        "--save_dir",
+        "out",
+        "out",
+        "--init",
+        "out/x",
+        "../b.csv",
+        "new.pt",
+        ".",
+    ]
+    workspace = find_workspace([sys.executable, os.path.abspath("a.py"), *words], [])
+    assert workspace.command == [Path(sys.executable).name, "./a.py", *words]
     assert workspace.variables == {"RATE": "1"}
-    assert workspace.paths == ["data", os.path.abspath("../b.csv")]
+    assert workspace.paths == ["data", "out/x", "../b.csv"]
 
 
 def test_only_changes_are_sent_and_nothing_is_deleted() -> None:

@@ -69,6 +69,8 @@ def test_one_terminal_starts_interrupts_and_restarts_an_edited_job(lan) -> None:
     started = lan.start(*command, WIDTH="$3")
     assert "sending 2 files" in line_with("sending", started.stdout)
     line_with("step 6 with 8", started.stdout)
+    assert "training, at step" in ended(lan.start("thinwire", "status"))
+    assert "another command with --hosts" in ended(lan.start(*command), 2)
     assert not any("tw1-" in line for line in lan.commands())
     os.killpg(started.pid, signal.SIGINT)
     output = ended(started, -signal.SIGINT)

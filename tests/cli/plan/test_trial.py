@@ -18,8 +18,10 @@ SCRIPT = """
 import os, shutil, sys, time, torch
 from pathlib import Path
 
-shutil.rmtree("out", ignore_errors=True)
-os.makedirs("out", exist_ok=True)
+shutil.rmtree("out")
+os.makedirs("out")
+from safetensors.torch import save_file
+save_file({}, "out/best.pt")
 log = open("log.txt", "w")
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -55,6 +57,7 @@ def plan(tmp_path, monkeypatch):
     (tmp_path / "project" / "out").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    pytest.importorskip("safetensors")
     Path("train.py").write_text(SCRIPT)
     for name in ("out/best.pt", "log.txt", "all.txt"):
         Path(name).write_text("true")

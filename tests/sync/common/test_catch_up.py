@@ -2,8 +2,10 @@
 
 import os
 import shutil
+import tempfile
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -27,11 +29,13 @@ def files_left() -> list[str]:
     return sorted(path.as_posix() for path in Path().rglob("*"))
 
 
-def test_a_true_checkpoint_stays_as_it_is(watch) -> None:
+@pytest.mark.parametrize("has_caught_up", [True, False])
+def test_a_true_checkpoint_stays_as_it_is(watch, has_caught_up) -> None:
     os.mkdir("epoch-0")
     for name in ("best.pt", "last.pt", "old.pt", "epoch-0/model.pt"):
         torch.save("true", name)
     Path("score.json").write_text("true")
+    np.savez("arrays.npz", true=1)
     before = files_left()
     watch.hold_output()
     torch.save("false", "best.pt")
@@ -40,7 +44,23 @@ def test_a_true_checkpoint_stays_as_it_is(watch) -> None:
     Path("score.json").write_text("false")
     os.remove("old.pt")
     shutil.rmtree("epoch-0")
-    watch.end(3)
+    os.mkdir("epoch-0")
+    np.savez("arrays.npz", false=0)
+    handle, name = tempfile.mkstemp(dir=".")
+    os.close(handle)
+    os.chmod(shutil.move(name, "new.pt"), 0o644)
+    os.mkdir("part")
+    torch.save("false", "part/model.pt")
+    os.rename("part", "epoch-1")
+    for _ in range(9):  # The script keeps only its newest files.
+        for path in sorted(Path().glob("[bo]*.pt"))[:-1]:
+            path.unlink()
+    assert not Path("best.pt").exists()
+    if has_caught_up:
+        watch.end(3)
+    else:
+        watch._output.close()
+    assert list(np.load("arrays.npz")) == ["true"]
     assert files_left() == before
     assert {torch.load(path) for path in Path().rglob("*.pt")} == {"true"}
     assert Path("score.json").read_text() == "true"

@@ -130,6 +130,12 @@ def start_apart(
     return subprocess.Popen(command, start_new_session=True, pass_fds=kept, **options)
 
 
+def start_beside(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
+    """Starts a process that Ctrl-C does not end, but that can still prompt on the terminal."""
+    with signals_blocked([signal.SIGINT]):
+        return subprocess.Popen(command, **options)
+
+
 def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
     """Terminates a process started by `start_apart`, and all processes that it has started.
 

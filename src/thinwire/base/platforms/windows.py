@@ -187,6 +187,11 @@ def start_apart(
     return process
 
 
+def start_beside(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
+    """Starts a process that Ctrl-C does not end, but that can still prompt on the terminal."""
+    return start_apart(command, **options)
+
+
 def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
     """Kills a process and its descendants, always at once, since they cannot be sent a signal."""
     if not is_running:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import socket
 import stat
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +19,7 @@ from pathspec import GitIgnoreSpec
 from thinwire.base.text import brief
 from thinwire.cli.hosts.messages import Stamp, Survey
 from thinwire.cli.listener_key import KEY_FILE
-from thinwire.coordination.machine.inputs import named_files, variables_in
+from thinwire.coordination.machine.inputs import variables_in
 from thinwire.coordination.machine.local_settings import is_local_setting
 from thinwire.errors import ConfigError
 
@@ -26,6 +28,12 @@ LOGS = "thinwire-logs"
 SKIPPED_NAMES = (".git", ".hg", ".ssh", "__pycache__", "node_modules", LOGS)
 SKIPPED_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
 """A folder with one of these entries is an environment, a cache or a run."""
+_OUTPUT = re.compile(
+    r"(?<![a-z])(o|out(put)?(s|dir)?|save\w*|log\w*|cache|report|te?mp|results?|runs?)(?![a-z])",
+    re.IGNORECASE,
+)
+"""Matches an option, or a folder without one, that names a place to which the script writes."""
+_SECRET = re.compile(r"TOKEN(?!S|IZ)|KEY|AUTH|CRED|PASS|SECRET|WEBHOOK|DSN|URI", re.IGNORECASE)
 Rules = Sequence[tuple[Path, GitIgnoreSpec]]
 """The patterns of each .gitignore file that applies, with its folder, from the outermost on."""
 
@@ -75,13 +83,42 @@ def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspac
             )
         files |= _walk(path, None, ())
     names = {path.relative_to(here).as_posix(): stamp for path, stamp in files.items()}
-    named = named_files(command[1:]).values()
-    unsent = [path for path in named if not any(file.is_relative_to(path) for file in files)]
-    paths = [path.relative_to(here) if path.is_relative_to(here) else path for path in unsent]
+    words = [_portable_program(command[0]), *command[1:]]
+    words = [_relative_word(word) for word in words]
+    unsent = (path for path in _named_inputs(words) if not any(map(_is_at(path), names)))
     read = variables_in(path for path in files if path.suffix == ".py")
     variables = {name: os.environ[name] for name in read if _is_shared_variable(name)}
-    words = [_portable_program(command[0]), *command[1:]]
-    return Workspace(words, names, [path.as_posix() for path in paths], variables)
+    return Workspace(words, names, list(unsent), variables)
+
+
+def _relative_word(word: str) -> str:
+    """Rewrites a path into the working folder, in which a host's copy must take its place."""
+    option, equals, value = word.rpartition("=")
+    is_of_windows = os.sep != "/" and os.sep in value and os.path.exists(value)
+    path = Path(os.path.abspath(value))
+    if (os.path.isabs(value) or is_of_windows) and path.is_relative_to(Path.cwd()):
+        relative = path.relative_to(Path.cwd()).as_posix()
+        return f"{option}{equals}./{relative}"
+    return word
+
+
+def _named_inputs(words: Sequence[str]) -> Iterator[str]:
+    """Yields the files and the folders with content that a command's arguments name."""
+    for previous, word in pairwise(words):
+        name, _, value = word.rpartition("=")
+        option = name or (previous if previous.startswith("-") and "=" not in previous else "")
+        with suppress(OSError, ValueError):
+            is_file = os.path.isfile(value)
+            is_folder = os.path.isdir(value) and not Path.cwd().is_relative_to(
+                Path(value).resolve()
+            )
+            is_output = _OUTPUT.search(option or ("" if is_file else value))
+            if not is_output and (is_file or (is_folder and os.listdir(value))):
+                yield Path(os.path.normpath(value)).as_posix()
+
+
+def _is_at(path: str) -> Callable[[str], bool]:
+    return lambda name: name == path or name.startswith(f"{path}/")
 
 
 def _portable_program(program: str) -> str:
@@ -93,6 +130,8 @@ def _portable_program(program: str) -> str:
 
 def _is_shared_variable(name: str) -> bool:
     value = os.environ.get(name)
+    if _SECRET.search(name):
+        return False
     # Variables such as HOME, PATH and USER describe a machine.
     is_of_system = name in ("USER", "LOGNAME", "TERM", "DISPLAY", "LANG") or name.endswith("PATH")
     return value is not None and not (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
 import threading
@@ -14,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from thinwire.base.files import lock, open_lock_of_machine
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.base.units import format_size
@@ -63,6 +65,14 @@ class Hosts:
         self._is_stopping = threading.Event()
 
     def __enter__(self) -> Hosts:
+        # A second command would replace the files, and the agents, of the first one's hosts.
+        self._lock = open_lock_of_machine(Path(LOGS))
+        if not lock(self._lock):
+            os.close(self._lock)
+            raise ConfigError(
+                "another command with --hosts is running in this folder. End it first, with "
+                "Ctrl-C or `thinwire stop`"
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -71,6 +81,7 @@ class Hosts:
             remote.is_quiet = True
             remote.disconnect()
         self._threads.shutdown()
+        os.close(self._lock)
 
     def prepare(self) -> None:
         """Connects to all hosts, and sends them their files.
@@ -100,6 +111,8 @@ class Hosts:
             remote.connect(may_ask=True)  # One at a time, so that the prompts do not mix.
 
     def _send_files(self) -> None:
+        if self.workspace.variables:
+            LOG.info("the hosts get the variables %s", ", ".join(self.workspace.variables))
         for remote in self.remotes:
             if remote.inventory.wanted:
                 LOG.info("%s", _transfer_in_words(remote, self.workspace))

@@ -20,11 +20,10 @@ from thinwire.cli.hosts.messages import Start
 from thinwire.cli.hosts.remote import RemoteHost
 from thinwire.cli.hosts.ssh import HostName
 from thinwire.cli.invitation import VARIABLE
-from thinwire.cli.invite import invitation_in, is_served
+from thinwire.cli.invite import invitation_in
 from thinwire.cli.join.options import JoinOptions
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.listener_key import KEY_FILE
-from thinwire.errors import ConfigError
 
 ARRIVAL_TIMEOUT = 20
 """Seconds within which each host that is still running has sent its first heartbeat."""
@@ -99,13 +98,10 @@ def prepared_hosts(
         shared: the user's options that all machines need.
 
     Raises:
-        ConfigError: a host cannot run the command, or the run is still training.
+        ConfigError: a host cannot run the command, or another command uses the hosts.
     """
     show_log()
     folder = Path(own.where)
-    # Otherwise new files would reach hosts that are in the middle of a training.
-    if folder.is_dir() and is_served(folder):
-        raise ConfigError(f"the run in {folder} is still going on. End it with `thinwire stop`")
     with Hosts(names, find_workspace(command, included), own.listen) as hosts:
         hosts.prepare()
         flags = ["--restart"] * own.restarts + ["--no-peer-port"] * (not own.peer_port)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import sys
 import tarfile
@@ -100,10 +99,9 @@ class RemoteHost:
         pipe = subprocess.PIPE
         try:
             # Ctrl-C must not end the connection, since the host has yet to stop.
-            with native.signals_blocked([signal.SIGINT]):
-                self._ssh = subprocess.Popen(
-                    command, stdin=pipe, stdout=pipe, stderr=self._ssh_errors
-                )
+            self._ssh = native.start_beside(
+                command, stdin=pipe, stdout=pipe, stderr=self._ssh_errors
+            )
         except OSError as error:
             raise ConfigError(
                 f"--hosts cannot run ssh: {error.strerror}. Install OpenSSH"

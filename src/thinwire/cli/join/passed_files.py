@@ -6,7 +6,6 @@ ended, since the script may still rename, load or remove them.
 
 from __future__ import annotations
 
-import json
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -14,18 +13,19 @@ from pathlib import Path
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.cli.old_runs import shortest
-from thinwire.coordination.machine.channel import PASSED
 from thinwire.coordination.machine.inputs import stamp_of
+from thinwire.coordination.machine.passed import hidden_path, read_passed
 
 MAX_NAMED = 3
 
 
 def remove_passed_files(channel_folder: Path) -> None:
-    """Removes each listed file that the script has not written again, and each emptied folder."""
-    stamps: dict[str, str | None] = {}
-    for listing in channel_folder.glob(f"{PASSED}.*"):
-        with suppress(OSError, ValueError):
-            stamps |= json.loads(listing.read_bytes())
+    """Removes each listed file that the script has not written again, and each emptied folder.
+
+    It also restores the true files that were hidden from the script.
+    """
+    entries = read_passed(channel_folder)
+    stamps = {entry.path: entry.stamp for entry in entries if not entry.is_hidden}
     removed: list[str] = []
     for path in sorted(stamps, reverse=True):  # A folder comes after its files.
         with suppress(OSError):
@@ -35,6 +35,10 @@ def remove_passed_files(channel_folder: Path) -> None:
             elif stamps[path] in (None, stamp_of(path)):
                 os.remove(path)
                 removed.insert(0, one_line(shortest(Path(path))))
+    for true_path in (Path(entry.path) for entry in entries if entry.is_hidden):
+        with suppress(OSError):
+            if not true_path.exists():
+                hidden_path(true_path).rename(true_path)
     if removed:
         rest = len(removed) - MAX_NAMED
         LOG.info(

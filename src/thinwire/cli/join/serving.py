@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG
-from thinwire.base.platforms import native
+from thinwire.base.platforms import native, signals_named
 from thinwire.base.store import open_store
 from thinwire.base.traffic import Traffic
 from thinwire.cli.join.port_keeper import PortKeeper
@@ -111,7 +111,9 @@ class Server:
             # The successor stays in this process group, so it ends with the job.
             words = [sys.executable, "-m", __name__, *map(str, arguments)]
             null = subprocess.DEVNULL
-            successor = subprocess.Popen(words, stdin=null, stdout=subprocess.PIPE, stderr=null)
+            # A terminal that has run only this command closes when the launcher exits.
+            with native.signals_blocked(signals_named("SIGHUP")):
+                successor = subprocess.Popen(words, stdin=null, stdout=subprocess.PIPE, stderr=null)
             assert successor.stdout is not None
             with successor.stdout as pipe:
                 pipe.readline()

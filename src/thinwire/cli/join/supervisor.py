@@ -343,7 +343,8 @@ class Supervisor:
         self._choice.look(self._status, now)
         if self._choice.is_open:
             return
-        self._peer_log.log_stops(heartbeats)
+        if not self._channel.is_stopping():  # Otherwise the user is stopping all machines.
+            self._peer_log.log_stops(heartbeats)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)
         if (reads_all or has_change) and self._status.first_step >= 0 and not is_minimizing:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -29,6 +29,8 @@ NO_STEPS = (
     "the command has ended before it took five steps with a torch optimizer. If it has resumed "
     "from the checkpoint of a finished training, give it another output folder"
 )
+STOP_TIMEOUT = 10.0
+"""Seconds within which a launcher ends by itself, if Ctrl-C has reached it, too."""
 PROBE_SECONDS = 0.3
 PROBE_SIZES = [1 << bits for bits in range(16, 27, 2)]
 """A link is timed with these sizes, until one takes `PROBE_SECONDS`."""
@@ -77,7 +79,9 @@ def _wait_for(launcher: subprocess.Popen[bytes]) -> int:
         return launcher.wait()
     finally:
         # After Ctrl-C, the launcher must still remove the files that the script has created.
-        launcher.send_signal(signal.SIGTERM)
+        with suppress(subprocess.TimeoutExpired):
+            launcher.wait(STOP_TIMEOUT)
+        launcher.terminate()
         launcher.wait()
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import os
 from collections.abc import Callable
 
 from thinwire.base.log import LOG
-from thinwire.coordination.machine.channel import PASSED, Channel
+from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.inputs import stamp_of
+from thinwire.coordination.machine.passed import PassedListing
 from thinwire.sync.common.held_output import PREFIX, SUFFIX, HeldOutput
 
 BEGINS = (
@@ -31,11 +30,9 @@ class CatchUpWatch:
 
     def __init__(self, channel: Channel, is_loading: Callable[[], bool] = lambda: False) -> None:
         self.first_step = 0
-        self._channel = channel
+        self._listing = PassedListing(channel)
         self._is_loading = is_loading
         self._output: HeldOutput | None = None
-        # The stamps of the files of earlier catch-ups, as of their end.
-        self._stamps: dict[str, str] = {}
 
     @property
     def holds_output(self) -> bool:
@@ -53,7 +50,7 @@ class CatchUpWatch:
         if self._output is None:
             if logs:
                 LOG.info(BEGINS)
-            self._output = HeldOutput(self._is_loading, self._report)
+            self._output = HeldOutput(self._is_loading, self._listing)
 
     def end(self, last_step: int, logs: bool = True) -> None:
         """Runs when the script has caught up, or has ended. `last_step` was the last one passed."""
@@ -62,20 +59,13 @@ class CatchUpWatch:
             self._output = None
             # A file that the script writes again later is a true one, and has another stamp then.
             for path in output.new_paths:
-                files = [path, *path.rglob("*")] if path.is_dir() else [path]
-                self._stamps |= {str(file): stamp_of(str(file)) for file in files}
-            self._report([])
+                self._listing.add(path, stamp_of(str(path)))
+            for folder in (path for path in output.new_paths if path.is_dir()):
+                for path in set(folder.rglob("*")) - output.new_paths:
+                    self._listing.add(path, stamp_of(str(path)))
         if logs and 0 < self.first_step <= last_step:
             steps = f"steps {self.first_step:,} to {last_step:,}"
             if self.first_step == last_step:
                 steps = f"step {last_step:,}"
             LOG.info("this machine has only passed through %s, which the run had taken", steps)
         self.first_step = 0
-
-    def _report(self, new_paths: list[str]) -> None:
-        list_new_paths(self._channel, self._stamps, new_paths)
-
-
-def list_new_paths(channel: Channel, stamps: dict[str, str], new_paths: list[str]) -> None:
-    """Tells the launcher which paths to remove: those that keep their stamps, and the new ones."""
-    channel.mark(f"{PASSED}.{os.getpid()}", json.dumps(stamps | dict.fromkeys(new_paths)))

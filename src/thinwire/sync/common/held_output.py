@@ -5,7 +5,7 @@ would be false. It must still find the files that it has written, since it may r
 
     a file that exists         is not overwritten, renamed or removed
     a new file                 is written, and the launcher removes it when the command ends
-    lines for a text file      go to a second file, whose name ends in `SUFFIX`
+    lines for `loss.csv`       go to a second file, whose name ends in `SUFFIX`
     printed lines              begin with `PREFIX`
     TensorBoard, W&B, MLflow   receive nothing
 
@@ -18,6 +18,7 @@ import builtins
 import inspect
 import io
 import os
+import pathlib
 import shutil
 import sys
 import tempfile
@@ -35,6 +36,7 @@ from thinwire.base.callers import package_of
 from thinwire.base.command import command_options
 from thinwire.base.heap import objects_of
 from thinwire.coordination.machine.inputs import is_cache
+from thinwire.coordination.machine.passed import PassedListing, hidden_path
 from thinwire.trainers.patch import replaced
 
 PREFIX = "[catching up] "
@@ -50,6 +52,8 @@ METRIC_SINKS = (
 """The module, the class if there is one, and the name of each function that records metrics."""
 OWN_WRITERS = ("thinwire", "numba", "triton", "tempfile", "importlib", "multiprocessing")
 """The packages whose files are never a script's output."""
+PATHLIB_ACCESSORS = [each for name, each in vars(pathlib).items() if name == "_normal_accessor"]
+"""In Python 3.10, `pathlib` has its own references to the functions of `os`."""
 Call = Callable[..., Any]
 
 
@@ -58,7 +62,7 @@ class HeldOutput:
 
     Args:
         is_loading: returns whether a dataset is running, whose files are a cache of its samples.
-        on_new_path: called with all of `new_paths` before the script creates another one.
+        listing: lists the paths that the launcher must remove or restore.
         is_trial: whether the script never gets to write, so that no line of its logs is kept.
 
     Attributes:
@@ -68,17 +72,18 @@ class HeldOutput:
     def __init__(
         self,
         is_loading: Callable[[], bool],
-        on_new_path: Callable[[list[str]], None],
+        listing: PassedListing,
         is_trial: bool = False,
     ) -> None:
         self._is_trial = is_trial
-        self._on_new_path = on_new_path
+        self._listing = listing
         self.new_paths: set[Path] = set()
         self._is_loading = is_loading
         self._process = os.getpid()
         self._spared: set[Path] = set()
         # What to do at the end with each file that is still open.
         self._open_files: list[tuple[ref[IO[Any]], Callable[[IO[Any]], None]]] = []
+        self._os_rename = os.rename
         self._undo = ExitStack()
         self._divert_open_files()
         self._patch_files()
@@ -130,16 +135,20 @@ class HeldOutput:
     # Whole files.
 
     def _patch_files(self) -> None:
-        self._patch(builtins, "open", self._open)
-        self._patch(io, "open", self._open)
+        for owner in (builtins, io, *PATHLIB_ACCESSORS):
+            self._patch(owner, "open", self._open)
         self._patch(torch, "save", partial(self._write, "f"))
         for name in ("link", "symlink"):
             self._patch(os, name, partial(self._write, "dst"))
-        for name in ("rename", "replace"):
-            self._patch(os, name, self._rename)
-        for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
-            self._patch(owner, name, self._remove)
-        self._patch(os, "mkdir", self._make_folder)
+        for name in ("mkstemp", "mkdtemp", "NamedTemporaryFile"):
+            self._patch(tempfile, name, self._make_temporary)
+        self._patch(os, "remove", self._remove)
+        self._patch(shutil, "rmtree", self._remove)
+        for owner in (os, *PATHLIB_ACCESSORS):
+            self._patch(owner, "rename", self._rename)
+            self._patch(owner, "replace", self._rename)
+            self._patch(owner, "unlink", self._remove)
+            self._patch(owner, "mkdir", self._make_folder)
 
     def _is_protected(self, path: Path | None) -> bool:
         """Returns whether a path has existed before, and so may hold a true checkpoint."""
@@ -150,8 +159,19 @@ class HeldOutput:
 
     def _note_if_new(self, path: Path | None) -> None:
         if path is not None and not os.path.lexists(path):
-            self.new_paths.add(path)
-            self._on_new_path([*map(str, self.new_paths)])
+            self._note(path)
+
+    def _note(self, path: Path) -> None:
+        self.new_paths.add(path)
+        self._listing.add(path)
+
+    def _make_temporary(self, make: Call, *args: Any, **kwargs: Any) -> Any:
+        """Wraps a function of `tempfile`, whose result the script may rename to a checkpoint."""
+        made = make(*args, **kwargs)
+        name = made[1] if isinstance(made, tuple) else getattr(made, "name", made)
+        if (path := _output_path(name)) is not None:
+            self._note(path)
+        return made
 
     def _write(self, keyword: str, write: Call, *args: Any, **kwargs: Any) -> Any:
         """Wraps a function whose second argument, named `keyword`, is the path that it writes."""
@@ -162,7 +182,10 @@ class HeldOutput:
         return write(*args, **kwargs)
 
     def _make_folder(self, make: Call, path: Any, *args: Any, **kwargs: Any) -> Any:
-        self._note_if_new(_output_path(path))
+        output = _output_path(path)
+        if output in self._spared:  # The script believes that it has removed this folder.
+            return None
+        self._note_if_new(output)
         return make(path, *args, **kwargs)
 
     def _rename(self, rename: Call, src: Any, dst: Any, **kwargs: Any) -> None:
@@ -171,38 +194,47 @@ class HeldOutput:
         if self._is_protected(_output_path(dst)):
             (shutil.rmtree if os.path.isdir(src) else os.remove)(src)
             return
-        self._note_if_new(_output_path(dst))
+        target = _output_path(dst)
+        self._note_if_new(target)
         rename(src, dst, **kwargs)
+        for path in target.rglob("*") if target is not None and target.is_dir() else ():
+            self._note(path)
 
     def _remove(self, remove: Call, path: Any, *args: Any, **kwargs: Any) -> None:
         output = None if kwargs.get("dir_fd") is not None else _output_path(path)
-        # A loop that removes the oldest file until few are left would otherwise never end.
-        may_spare = self._is_trial or output not in self._spared
-        if output is not None and self._is_protected(output) and may_spare:
+        if output is None or not self._is_protected(output):
+            remove(path, *args, **kwargs)
+        elif output not in self._spared:
             self._spared.add(output)
         else:
-            remove(path, *args, **kwargs)
+            # A loop that removes the oldest file until few are left would otherwise never end.
+            self._spared.remove(output)
+            self._listing.add_hidden(output)
+            self._os_rename(output, hidden_path(output))
 
     # Open files.
 
     def _open(self, open_file: Call, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        is_plain = "+" not in mode and "opener" not in kwargs
-        path = _output_path(file) if is_plain and "r" not in mode else None
+        path = None if "r" in mode or "opener" in kwargs else _output_path(file)
         release: Callable[[IO[Any]], None]
-        if path is None or ({"a", "b"} <= {*mode} and not self._is_trial):
+        if path is None or ("a" in mode and not self._may_divert(path, mode)):
             return open_file(file, mode, *args, **kwargs)
         if "a" in mode:
-            kwargs["opener"] = lambda *_: _descriptor_of(str(self._held_log(path)), "a")
-            release = partial(_switch_to, path, "a")
+            kwargs["opener"] = lambda *_: _descriptor_of(str(self._held_log(path)), "a+")
+            release = partial(_switch_to, path, "a+")
         elif "w" in mode and self._is_protected(path) and path.is_file():
             kwargs["opener"] = lambda *_: _open_temporary()
-            release = partial(_switch_to, path, "w")
+            release = partial(_switch_to, path, "w+")
         else:
             self._note_if_new(path)
             release = partial(self._start_anew, path)
         opened = open_file(file, mode, *args, **kwargs)
         self._open_files.append((ref(opened), release))
         return opened
+
+    def _may_divert(self, path: Path, mode: str) -> bool:
+        """Returns whether appended data is a log. Otherwise the script may need to read it back."""
+        return self._is_trial or bool(path.suffix and "b" not in mode)
 
     def _held_log(self, path: Path) -> Path:
         return Path(os.devnull if self._is_trial else f"{path}{SUFFIX}")
@@ -211,6 +243,7 @@ class HeldOutput:
         """Empties a new log that the script keeps writing, and lets it stay."""
         if isinstance(file, io.TextIOWrapper) and path in self.new_paths:
             self.new_paths.remove(path)
+            self._listing.add(path, stamp="")  # No file has this stamp, so it stays.
             with open(f"{path}{SUFFIX}", "ab") as held_lines:
                 held_lines.write(path.read_bytes())
             file.seek(0)
@@ -218,6 +251,8 @@ class HeldOutput:
 
     def _divert_open_files(self) -> None:
         for file, path in _open_logs():
+            if not self._may_divert(path, "a"):
+                continue
             file.flush()
             descriptor = file.fileno()
             self._undo.callback(_restore, ref(file), os.dup(descriptor))

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from thinwire.base.command import ON_CONNECT
 from thinwire.base.private_apis.torch import never_compiled
 from thinwire.base.system import REAL
+from thinwire.coordination.machine.passed import PassedListing
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, VARIABLE, TrialResult
 from thinwire.coordination.plans.plan import Plan
 from thinwire.local_steps.worker.held import params_of, training_in
@@ -35,7 +36,6 @@ from thinwire.script.join_mode.trial.device_costs import (
     memory_needs,
     wait_for_device,
 )
-from thinwire.sync.common.catch_up import list_new_paths
 from thinwire.sync.common.held_output import HeldOutput
 
 WARM_UP_STEPS = 2
@@ -55,7 +55,7 @@ def held_output() -> HeldOutput | None:
     if VARIABLE not in os.environ or channel is None:
         return None
     ON_CONNECT.append(partial(end_trial, TrialResult(failure=USES_CONNECT)))
-    return HeldOutput(lambda: False, partial(list_new_paths, channel, {}), is_trial=True)
+    return HeldOutput(lambda: False, PassedListing(channel), is_trial=True)
 
 
 def _write(result: TrialResult) -> None:
