@@ -127,6 +127,18 @@ def untransformed(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def multiply_each(tensors: Sequence[Tensor], factor: Tensor) -> None:
+    """Multiplies tensors of one device and dtype in place, by a scalar on that device."""
+    multiply = TORCH.need(torch, "_foreach_mul_", "shrink the residual after a huge gradient")
+    multiply(list(tensors), factor.to(tensors[0].dtype))
+
+
+def has_gradient_hooks(tensor: Tensor) -> bool:
+    """Returns whether code outside thinwire has called `register_hook` of a tensor."""
+    hooks = (getattr(tensor, "_backward_hooks", None) or {}).values()
+    return any(not str(getattr(hook, "__module__", "")).startswith("thinwire.") for hook in hooks)
+
+
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
         # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel assumes that all

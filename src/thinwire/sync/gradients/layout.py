@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from torch import Tensor, nn
 
+from thinwire.base.private_apis.torch import has_gradient_hooks
 from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES, blocks_of
 from thinwire.sync.gradients.widths import DENSE_WIDTHS, FACTOR_BITS, LOW_RANK_WIDTHS
 
@@ -49,11 +50,14 @@ class TensorShape(NamedTuple):
     Args:
         rows, columns: the dimensions of that matrix.
         is_table: whether the tensor is an embedding of which a step uses few rows.
+        may_be_masked: whether a hook changes the gradient. It may set elements to 0, which
+            low-rank factors would fill in.
     """
 
     rows: int
     columns: int
     is_table: bool = False
+    may_be_masked: bool = False
 
     @staticmethod
     def of(shape: Sequence[int], is_table: bool = False) -> TensorShape:
@@ -78,7 +82,8 @@ class TensorShape(NamedTuple):
     def is_matrix(self) -> bool:
         """Whether the tensor can be sent in fewer bits than by rounding each element."""
         is_wide_enough = min(self.rows, self.columns) >= MIN_SIDE
-        return is_wide_enough and math.lcm(self.columns, BLOCK) <= MAX_ALIGNED_ROWS
+        is_aligned = math.lcm(self.columns, BLOCK) <= MAX_ALIGNED_ROWS
+        return is_wide_enough and is_aligned and not self.may_be_masked
 
     @property
     def alignment(self) -> int:
@@ -96,7 +101,10 @@ def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> li
         (tables if is_embedding else non_tables).update(map(id, layer.parameters(recurse=False)))
     # A table that is tied to an output layer has a gradient in every row.
     untied = tables - non_tables
-    return [TensorShape.of(p.shape, id(p) in untied) for p in params]
+    return [
+        TensorShape.of(p.shape, id(p) in untied)._replace(may_be_masked=has_gradient_hooks(p))
+        for p in params
+    ]
 
 
 def body_order(shapes: Sequence[TensorShape], tensors: Iterable[int]) -> list[int]:
@@ -168,7 +176,7 @@ class Stack(NamedTuple):
     @property
     def tile_numbers(self) -> int:
         """How many numbers each tile sends."""
-        rows, columns, is_table = self.shape
+        rows, columns, is_table, _ = self.shape
         if is_table:  # The marks have blocks of their own, or a large row would round them to 0.
             return BLOCK * blocks_of(rows) + self.kept * columns
         return self.kept * (rows + columns)

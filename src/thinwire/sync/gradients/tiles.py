@@ -49,7 +49,7 @@ class MatrixCopy(NamedTuple):
 
     def view(self, stack: Stack) -> Tensor:
         """Returns a stack's tiles as (tiles, rows, columns)."""
-        rows, columns, _ = stack.shape
+        rows, columns = stack.shape[:2]
         offset = int(self.numbers.storage_offset()) + stack.start - self.start
         strides = stack.stride, columns, 1
         return self.numbers.as_strided((stack.tiles, rows, columns), strides, offset)
