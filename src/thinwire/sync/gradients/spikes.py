@@ -57,7 +57,8 @@ class SpikeGuard:
         gradient = gradients[self._index]
         if gradient is None:
             return None
-        return vector_norm(gradient.view(-1)[:: self._stride], dtype=torch.float32) * factor
+        norm: Tensor = vector_norm(gradient.view(-1)[:: self._stride], dtype=torch.float32)
+        return norm * factor
 
     def exchange_ends(self, gradient_size: Tensor) -> None:
         """Runs when the residuals have received the rounding error of a gradient of this size."""
