@@ -122,3 +122,11 @@ def test_a_file_without_a_whole_key_is_refused_and_an_open_one_named(tmp_path, c
     path.chmod(0o644)
     read_key_file(path)
     assert f"chmod 600 {path}" in caplog.text
+
+
+def test_a_new_key_and_its_name_are_on_the_disk_before_it_is_used(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda handle: synced.append(os.fstat(handle)))
+    make_key_file(tmp_path / "key")
+    assert [each.st_ino for each in synced] == [os.stat(tmp_path / n).st_ino for n in ("key", "")]
+    assert synced[0].st_size > 64

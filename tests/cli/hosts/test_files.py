@@ -30,7 +30,7 @@ def project(tmp_path, monkeypatch) -> None:
 def update(*included: str) -> Mirror:
     """Does what `RemoteHost` and its agent do, and returns the copy."""
     mirror = Mirror("copy", find_workspace(["python"], [*map(Path, included)]).files)
-    mirror.set_aside([name for name in mirror.others() if not os.path.lexists(name)])
+    mirror.set_aside([name for name in mirror.unlisted_paths() if not os.path.lexists(name)])
     stream = io.BytesIO()
     with tarfile.open(fileobj=stream, mode="w|", dereference=True) as archive:
         for name in mirror.wanted():
@@ -82,7 +82,7 @@ def test_only_changes_are_sent_and_nothing_is_deleted() -> None:
     update()
     found = {f.name: f.read_text() for f in mirror.folder.rglob("*") if f.is_file()}
     assert found == {"a.py": "11", "c.py": "3", "kept": ""}
-    aside = {f.name: f.read_text() for f in mirror.beside(".old").rglob("*") if f.is_file()}
+    aside = {f.name: f.read_text() for f in mirror.sibling(".old").rglob("*") if f.is_file()}
     assert aside == {"b.py": "2", "weights": "4"}
 
 

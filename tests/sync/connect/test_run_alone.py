@@ -270,3 +270,26 @@ def test_a_share_draws_its_own_numbers_and_leaves_the_shared_ones() -> None:
             draws.add(torch.rand(1 + machine)[0].item())
     assert len(draws) == 2
     assert torch.get_rng_state().equal(before)
+
+
+@pytest.mark.slow
+def test_the_compiler_does_not_trace_an_exchange(monkeypatch) -> None:
+    model, optimizer = training()
+    run = tw.connect(model, optimizer)
+    is_traced = []
+    check_open = run._check_open
+    monkeypatch.setattr(
+        run, "_check_open", lambda: is_traced.append(torch.compiler.is_compiling()) or check_open()
+    )
+
+    @torch.compile(backend="eager")
+    def step(x):
+        model(x).sum().backward()
+        run.all_reduce()
+
+    for x in run.batches(torch.randn(3, 4, 4)):
+        step(x)
+        optimizer.step()
+        optimizer.zero_grad()
+    assert run.step == 3
+    assert not any(is_traced)

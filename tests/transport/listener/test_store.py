@@ -29,7 +29,7 @@ from thinwire.coordination.store.calls import Create, Pause, StoreCoroutine, Sto
 from thinwire.coordination.store.driver import Driver, followed
 from thinwire.errors import ConfigError, FrameError
 from thinwire.transport.listener import access, loading_grpc, messages, open_place
-from thinwire.transport.listener.address import Address
+from thinwire.transport.listener.address import Address, Deputy
 from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Message, decrypted, encrypted
 from thinwire.transport.listener.view import View
@@ -376,3 +376,21 @@ def test_only_a_link_with_bandwidth_gets_lanes(served, monkeypatch, narrow, lane
     for size in (20_000, 200_000):
         assert store.create(str(size), bytes(size))
     assert len(store._store._connection._calls) == lanes
+
+
+def test_only_the_listener_is_called_through_a_proxy(served, monkeypatch) -> None:
+    uses_proxy = []
+    open_channel = grpc.insecure_channel
+
+    def note(target, options):
+        uses_proxy.append(dict(options)["grpc.enable_http_proxy"])
+        return open_channel(target, [*options[:-1], ("grpc.enable_http_proxy", 0)])
+
+    monkeypatch.setattr(grpc, "insecure_channel", note)
+    monkeypatch.setattr(connection, "_is_this_machine", lambda _: False)
+    target = f"127.0.0.1:{served.port}"
+    for deputy in (None, Deputy(target)):
+        store = open_place(f"thinwire://{target}", key=served.file, deputy=lambda d=deputy: d)
+        with closing(store):
+            store.names("")
+    assert uses_proxy == [1, 0]

@@ -54,7 +54,7 @@ def host_agent() -> int:
         return 0
     try:
         mirror = Mirror(survey.folder, survey.files)
-        with mirror.beside(".lock").open("a+") as lock_file:
+        with mirror.sibling(".lock").open("a+") as lock_file:
             _take_lock(lock_file)
             os.chdir(mirror.folder)
             start = _prepare(mirror, survey, requests, answers)
@@ -84,15 +84,15 @@ def _prepare(
     missing = [path for path in survey.paths if not os.path.exists(path)]
     has_program = not survey.program or shutil.which(survey.program) is not None
     inventory = Inventory(
-        str(mirror.folder), mirror.wanted(), mirror.others(), missing, has_program
+        str(mirror.folder), mirror.wanted(), mirror.unlisted_paths(), missing, has_program
     )
     write_message(answers, inventory)
     while True:
         request = read_message(requests)
         if isinstance(request, Transfer):
-            aside = mirror.set_aside(request.gone)
+            old_folder = mirror.set_aside(request.removed_paths)
             mirror.receive(requests)
-            write_message(answers, Ready(str(aside)))
+            write_message(answers, Ready(str(old_folder)))
         elif isinstance(request, Echo):
             requests.read(request.size)
             write_message(answers, Echo(request.answer_size), os.urandom(request.answer_size))

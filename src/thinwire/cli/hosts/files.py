@@ -1,4 +1,4 @@
-"""Chooses what a host needs to run a command: files of the working folder, paths and variables."""
+"""Chooses the files, paths and variables that a host needs in order to run a command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Rules = Sequence[tuple[Path, GitIgnoreSpec]]
 
 
 class Workspace(NamedTuple):
-    """What a host needs, to run a command as it runs here.
+    """The inputs with which a host runs a command as this machine does.
 
     Args:
         command: the command, without the path of this machine's Python environment.
@@ -55,9 +55,9 @@ class Workspace(NamedTuple):
 
     def survey(self, login: str) -> Survey:
         """Returns the `Survey` for a host. Hosts that share a home folder get separate copies."""
-        here = Path.cwd()
-        identity = os.fsencode(f"{socket.gethostname()} {here} {login}")
-        folder = f"{here.name}-{hashlib.sha256(identity).hexdigest()[:8]}"
+        working_folder = Path.cwd()
+        identity = os.fsencode(f"{socket.gethostname()} {working_folder} {login}")
+        folder = f"{working_folder.name}-{hashlib.sha256(identity).hexdigest()[:8]}"
         program = self.command[0]
         is_sent = Path(program).as_posix() in self.files
         return Survey(folder, self.files, self.paths, "" if is_sent else program)
@@ -69,20 +69,20 @@ def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspac
     Raises:
         ConfigError: the working folder is the home folder, or an included path is not inside it.
     """
-    here = Path.cwd()
-    if Path.home().is_relative_to(here):
+    working_folder = Path.cwd()
+    if Path.home().is_relative_to(working_folder):
         raise ConfigError(
-            f"--hosts sends the working folder, which is {here}. Run it in your project's folder"
+            f"--hosts would send all of {working_folder}. Run it in your project's folder"
         )
-    files = dict(_walk(here, _rules_above(here), ()))
+    files = dict(_walk(working_folder, _rules_above(working_folder), ()))
     for path in map(Path, map(os.path.abspath, included)):
-        if not (path.is_relative_to(here) and path.exists()):
+        if not (path.is_relative_to(working_folder) and path.exists()):
             raise ConfigError(
                 f"--send {brief(str(path))}: name a file or a folder inside the working folder, "
                 "or a link there that leads to it"
             )
         files |= _walk(path, None, ())
-    names = {path.relative_to(here).as_posix(): stamp for path, stamp in files.items()}
+    names = {path.relative_to(working_folder).as_posix(): stamp for path, stamp in files.items()}
     words = [_portable_program(command[0]), *command[1:]]
     words = [_relative_word(word) for word in words]
     unsent = (path for path in _named_inputs(words) if not any(map(_is_at(path), names)))

@@ -130,12 +130,12 @@ class Hosts:
         for transfer in transfers:
             transfer.result()
 
-    def start(self, start_of: Callable[[int], Start], reconnects: bool = False) -> None:
+    def start(self, make_start: Callable[[int], Start], reconnects: bool = False) -> None:
         """Starts a thinwire command on each host, given its index, and returns at once."""
         Path(LOGS).mkdir(exist_ok=True)
         Path(LOGS, ".gitignore").write_text("*\n")
         for index, remote in enumerate(self.remotes):
-            self.runs.append(self._threads.submit(self._run, remote, start_of(index), reconnects))
+            self.runs.append(self._threads.submit(self._run, remote, make_start(index), reconnects))
 
     def _run(self, remote: RemoteHost, start: Start, reconnects: bool) -> int:
         with remote.log_file.open("wb", buffering=0) as log:
@@ -178,8 +178,8 @@ class Hosts:
 
 
 def _forwarding(tunnel: Address, listen: Address) -> str:
-    own = replace(listen, host=WILDCARD_HOSTS.get(listen.host, listen.host))
-    return f"{tunnel.target}:{own.target}"
+    listener = replace(listen, host=WILDCARD_HOSTS.get(listen.host, listen.host))
+    return f"{tunnel.target}:{listener.target}"
 
 
 def _transfer_in_words(remote: RemoteHost, workspace: Workspace) -> str:

@@ -52,7 +52,7 @@ class HostMembers:
         self._has_started = True
         names = ", ".join(remote.name.login for remote in self._hosts.remotes)
         LOG.info("starting the command on %s, whose output goes to %s", names, LOGS)
-        self._hosts.start(self._start_of, reconnects="--restart" in self._options)
+        self._hosts.start(self._start_message, reconnects="--restart" in self._options)
         for remote, run in zip(self._hosts.remotes, self._hosts.runs, strict=True):
             run.add_done_callback(partial(self._host_ends, remote))
 
@@ -70,7 +70,7 @@ class HostMembers:
         LOG.error("the run cannot begin without %s, which has never reached it", remote.name.login)
         native.signal_main_thread(signal.SIGINT)
 
-    def _start_of(self, index: int) -> Start:
+    def _start_message(self, index: int) -> Start:
         invitation = invitation_in(self._folder)
         # A machine prefers the addresses that come first.
         alternatives = (*invitation.alternatives, self._hosts.tunnels[index])
@@ -85,7 +85,7 @@ def prepared_hosts(
     names: Sequence[HostName],
     command: Sequence[str],
     included: Sequence[Path],
-    own: JoinOptions,
+    join_options: JoinOptions,
     shared: Sequence[str],
 ) -> Iterator[HostMembers]:
     """Yields hosts that have their files, and are ready to join this machine's run.
@@ -94,15 +94,17 @@ def prepared_hosts(
         names: the entries of `--hosts`.
         command: the training command.
         included: the values of `--send`.
-        own: this machine's options.
+        join_options: this machine's options.
         shared: the user's options that all machines need.
 
     Raises:
         ConfigError: a host cannot run the command, or another command uses the hosts.
     """
     show_log()
-    folder = Path(own.where)
-    with Hosts(names, find_workspace(command, included), own.listen) as hosts:
+    folder = Path(join_options.where)
+    with Hosts(names, find_workspace(command, included), join_options.listen) as hosts:
         hosts.prepare()
-        flags = ["--restart"] * own.restarts + ["--no-peer-port"] * (not own.peer_port)
+        flags = ["--restart"] * join_options.restarts + ["--no-peer-port"] * (
+            not join_options.peer_port
+        )
         yield HostMembers(hosts, folder, [*shared, *flags])

@@ -32,7 +32,7 @@ class Greeting(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """Asks what a host lacks.
+    """Asks for the files and paths that a host lacks.
 
     Args:
         folder: the name of the host's copy of the working folder.
@@ -53,28 +53,28 @@ class Inventory(NamedTuple):
     Args:
         folder: the absolute path of the copy.
         wanted: the files that the copy lacks, or that have another stamp there.
-        others: paths in the copy that the survey has not listed.
+        unlisted_paths: paths in the copy that the survey has not listed.
         missing: the survey's `paths` that do not exist.
         has_program: whether the program was found.
     """
 
     folder: str
     wanted: Sequence[str]
-    others: Sequence[str]
+    unlisted_paths: Sequence[str]
     missing: Sequence[str]
     has_program: bool
 
 
 class Transfer(NamedTuple):
-    """Announces the wanted files. `gone` lists those of `Inventory.others` that are not here."""
+    """Announces the wanted files. The host must set aside `removed_paths`."""
 
-    gone: Sequence[str]
+    removed_paths: Sequence[str]
 
 
 class Ready(NamedTuple):
-    """Confirms a `Transfer`. `aside` is the folder to which the gone paths were moved."""
+    """Confirms a `Transfer`. `old_folder` now has its removed paths."""
 
-    aside: str
+    old_folder: str
 
 
 class Echo(NamedTuple):

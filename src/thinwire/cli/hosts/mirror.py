@@ -40,25 +40,25 @@ class Mirror:
         self.folder.mkdir(0o700, parents=True, exist_ok=True)
         self._files = files
 
-    def beside(self, suffix: str) -> Path:
+    def sibling(self, suffix: str) -> Path:
         """Returns the path of a file that belongs to the copy, but is not in it."""
         return self.folder.with_name(self.folder.name + suffix)
 
     def wanted(self) -> list[str]:
         """Returns the files that must be sent."""
-        return [name for name, stamp in self._files.items() if self._stamp_of(name) != [*stamp]]
+        return [name for name, stamp in self._files.items() if self._read_stamp(name) != [*stamp]]
 
-    def _stamp_of(self, name: str) -> Stamp:
+    def _read_stamp(self, name: str) -> Stamp:
         with suppress(OSError):
             status = (self.folder / name).stat()
             return [status.st_size, status.st_mtime_ns]
         return []
 
-    def others(self) -> list[str]:
+    def unlisted_paths(self) -> list[str]:
         """Returns the files that were sent before, and the upper two levels of any other output."""
         names: set[str] = set()
         with suppress(OSError, ValueError):
-            names.update(json.loads(self.beside(".sent").read_bytes()))
+            names.update(json.loads(self.sibling(".sent").read_bytes()))
         for entry in self.folder.glob("[!._]*"):
             if not entry.is_symlink():  # The user has linked the host's own data here.
                 paths = [entry, *entry.glob("[!._]*")]
@@ -67,17 +67,17 @@ class Mirror:
 
     def set_aside(self, names: Sequence[str]) -> Path:
         """Moves paths out of the copy, and returns the folder that has them."""
-        aside = self.beside(".old") / time.strftime("%Y-%m-%d-%H%M%S")
+        old_folder = self.sibling(".old") / time.strftime("%Y-%m-%d-%H%M%S")
         for name in names:
             path = self.folder / name
             if os.path.lexists(path) and self._is_inside(path):
-                (aside / name).parent.mkdir(parents=True, exist_ok=True)
-                path.replace(aside / name)
-        return aside
+                (old_folder / name).parent.mkdir(parents=True, exist_ok=True)
+                path.replace(old_folder / name)
+        return old_folder
 
     def receive(self, stream: IO[bytes]) -> None:
         """Unpacks a tar archive of wanted files."""
-        self.beside(".sent").write_text(json.dumps([*self._files]))
+        self.sibling(".sent").write_text(json.dumps([*self._files]))
         with tarfile.open(fileobj=stream, mode="r|") as archive:
             for member in archive:
                 path = self.folder / member.name

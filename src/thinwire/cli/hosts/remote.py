@@ -79,7 +79,7 @@ class RemoteHost:
         self._ssh: subprocess.Popen[bytes] | None = None
         self._ssh_errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._writing = threading.Lock()
-        self._shown: set[str] = set()
+        self._shown_lines: set[str] = set()
 
     def _error(self, text: str) -> ConfigError:
         return ConfigError(f"{self.name.login}: {text}")
@@ -138,8 +138,10 @@ class RemoteHost:
         """Brings the host's folder up to date. `on_bytes` is told the size of each sent piece."""
         assert self._ssh is not None
         assert self._ssh.stdin is not None
-        gone = [name for name in self.inventory.others if not os.path.lexists(name)]
-        self._send(Transfer(gone))
+        removed_paths = [
+            name for name in self.inventory.unlisted_paths if not os.path.lexists(name)
+        ]
+        self._send(Transfer(removed_paths))
         try:
             with tarfile.open(fileobj=self._ssh.stdin, mode="w|", dereference=True) as archive:
                 for name in self.inventory.wanted:
@@ -152,9 +154,11 @@ class RemoteHost:
         except OSError as error:
             raise self._error(f"a file cannot be sent ({error}). Add it to .gitignore") from None
         ready = self._answer(Ready)
-        if gone:
-            more = f" and {len(gone) - 1} more" * (len(gone) > 1)
-            self.show(f"not on this machine, so moved to {ready.aside}: {gone[0]}{more}")
+        if removed_paths:
+            suffix = f" and {len(removed_paths) - 1} more" * (len(removed_paths) > 1)
+            self.show(
+                f"not on this machine, so moved to {ready.old_folder}: {removed_paths[0]}{suffix}"
+            )
 
     def time_echo(self, size: int, answer_size: int) -> float:
         """Returns the seconds in which so many bytes travel to the host, and others back."""
@@ -242,9 +246,14 @@ class RemoteHost:
         return code
 
     def _show_problem(self, text: str) -> None:
-        if self.is_quiet or not text or text in self._shown or len(self._shown) >= MAX_SHOWN:
+        if (
+            self.is_quiet
+            or not text
+            or text in self._shown_lines
+            or len(self._shown_lines) >= MAX_SHOWN
+        ):
             return
-        self._shown.add(text)
+        self._shown_lines.add(text)
         self.show(text)
         if (missing := _MISSING_FILE.search(text)) and os.path.exists(missing[1]):
             self.show(f"{missing[1]} exists only here. {self._how_to_provide(missing[1])}")

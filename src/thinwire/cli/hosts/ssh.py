@@ -100,12 +100,12 @@ def _script(host: HostName) -> str:
 
 def _likely_environments() -> list[str]:
     """Returns the places where a host that is set up like this machine has its environment."""
-    own = Path(sys.prefix)
-    places = [own.as_posix()]
-    if own.is_relative_to(Path.home()):
-        places.insert(0, f"~/{own.relative_to(Path.home()).as_posix()}")
-    if own.parent.name == "envs":
-        places += [f"~/{folder}/envs/{own.name}" for folder in CONDA_FOLDERS]
+    prefix = Path(sys.prefix)
+    places = [prefix.as_posix()]
+    if prefix.is_relative_to(Path.home()):
+        places.insert(0, f"~/{prefix.relative_to(Path.home()).as_posix()}")
+    if prefix.parent.name == "envs":
+        places += [f"~/{folder}/envs/{prefix.name}" for folder in CONDA_FOLDERS]
     return places
 
 

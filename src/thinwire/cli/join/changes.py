@@ -26,7 +26,7 @@ MAX_HASHED_BYTES = 1 << 28
 
 
 class InputRecord(NamedTuple):
-    """What a command has trained with.
+    """The inputs with which a command has trained.
 
     Args:
         stamps: the `stamp_of` each file and folder, by its path.

@@ -28,7 +28,7 @@ from thinwire.cli.join.registry import STATES
 from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import loading_grpc, open_place
-from thinwire.transport.listener.address import SCHEME, Address
+from thinwire.transport.listener.address import SCHEME, Address, Deputy
 from thinwire.transport.listener.stream import connect_to
 from thinwire.transport.listener.switchboard import host_as_seen
 
@@ -107,7 +107,9 @@ class RealPeerPort:
 
     def connect(self, target: str) -> Store:
         where = f"{SCHEME}{target}/{self._listeners[0].folder}"
-        return open_place(where, key=self._key_file, traffic=self._traffic)
+        is_listener = any(target == listener.target for listener in self._listeners)
+        deputy = None if is_listener else Deputy(target)
+        return open_place(where, key=self._key_file, traffic=self._traffic, deputy=lambda: deputy)
 
     def remember(self, deputies: list[str]) -> None:
         remember_deputies(self._key, self._listeners, self._machine, deputies)

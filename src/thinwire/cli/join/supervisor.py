@@ -10,9 +10,10 @@ import threading
 from dataclasses import replace
 from typing import NamedTuple
 
+from thinwire.base.files import is_full
 from thinwire.base.system import Thread
 from thinwire.base.units import format_seconds
-from thinwire.base.warning import log_warning
+from thinwire.base.warning import log_warning, warn_once
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.experiment import ExperimentChoice
 from thinwire.cli.join.failover import Failover
@@ -42,6 +43,10 @@ from thinwire.coordination.machine.channel import (
 )
 from thinwire.errors import ConfigError
 
+DISK_IS_FULL = (
+    "the disk of %s is full, so the run cannot store its state, and machines cannot join. Free "
+    "some room there"
+)
 READ_ALL_INTERVAL = 20.0
 """Seconds after which all heartbeats are read again, for their steps and losses."""
 IDLE_REFRESH = 120.0
@@ -302,6 +307,15 @@ class Supervisor:
         self._last_sent = heartbeat
         self._sent_at = now
 
+    def _send_heartbeat_if_room(self) -> None:
+        """Sends a heartbeat. On a full disk, the others' heartbeats must still be read."""
+        try:
+            self._send_heartbeat()
+        except OSError as error:
+            if not is_full(error):
+                raise
+            warn_once("cannot-write", DISK_IS_FULL % self._registry.store)
+
     def _send_history(self, heartbeat: Heartbeat, now: float) -> None:
         is_last = heartbeat.state in ENDED
         has_new_point = self._history.add(heartbeat, is_last)
@@ -336,7 +350,7 @@ class Supervisor:
         has_change = self._has_urgent_change
         is_due = now - self._sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
         if has_change or is_due:
-            self._send_heartbeat()
+            self._send_heartbeat_if_room()
         if self._final_state is not None:
             return
         heartbeats = self._publish_view()

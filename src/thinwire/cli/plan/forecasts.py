@@ -48,18 +48,24 @@ class RunForecast(NamedTuple):
 
 def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
     """Returns the forecast for machines with these trials, whose slowest link is `link`."""
-    own = trials[0]
+    local_trial = trials[0]
     ideal = 1 / sum(1 / trial.whole_seconds for trial in trials)
     # Machines beyond a step's capacity stand by.
-    active = sorted(trials, key=lambda trial: trial.whole_seconds)[: own.capacity]
+    active = sorted(trials, key=lambda trial: trial.whole_seconds)[: local_trial.capacity]
     computing = _slowest_part(active)
-    job = Job(own.parameters, computing, len(active), link, steps=own.total_steps or USUAL_STEPS)
+    job = Job(
+        local_trial.parameters,
+        computing,
+        len(active),
+        link,
+        steps=local_trial.total_steps or USUAL_STEPS,
+    )
     coding: dict[float, float] = {}
     for width, seconds in (pair for trial in active for pair in trial.coding):
         coding[width] = max(seconds, coding.get(width, 0.0))
     bits: float = LOCAL
-    if not own.why_local:
-        costs = _step_costs(job, own, coding)
+    if not local_trial.why_local:
+        costs = _step_costs(job, local_trial, coding)
         bits = best_bits(costs)
     if bits == LOCAL:
         waiting = joined_plan(job, "listener")[0].seconds / job.steps - computing
@@ -73,13 +79,13 @@ def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
     bottleneck = max(losses, key=losses.__getitem__)
     if losses[bottleneck] <= SMALL_LOSS * seconds:
         bottleneck = "none"
-    return RunForecast(own.whole_seconds / seconds, bits, bottleneck)
+    return RunForecast(local_trial.whole_seconds / seconds, bits, bottleneck)
 
 
-def _step_costs(job: Job, own: TrialResult, coding: dict[float, float]) -> StepCosts:
+def _step_costs(job: Job, local_trial: TrialResult, coding: dict[float, float]) -> StepCosts:
     entries = BLOCK * blocks_of(job.params)
-    passes = max(1.0, own.items / job.workers) if own.unit == "micro-batch" else 1.0
-    last_pass = job.step / passes if own.ranks == 1 else 0.0
+    passes = max(1.0, local_trial.items / job.workers) if local_trial.unit == "micro-batch" else 1.0
+    last_pass = job.step / passes if local_trial.ranks == 1 else 0.0
     return StepCosts(
         step=job.step + coding[SAFE_BITS],
         link=expected_wait(link_to_store(job), job.workers),

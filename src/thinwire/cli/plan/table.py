@@ -48,12 +48,14 @@ def plan_command(
         json: a file to which the plan is also written.
     """
     show_log()
-    own, others = _measure(command, names, included)
-    rows = _facts(own)
+    local_trial, host_trials = _measure(command, names, included)
+    rows = _facts(local_trial)
     forecasts: dict[str, dict[str, RunForecast]] = {}
-    if not own.why_alone:
-        forecasts = _of_hosts(own, others) if others else _of_equal_machines(own)
-    for host in others:
+    if not local_trial.why_alone:
+        forecasts = (
+            _of_hosts(local_trial, host_trials) if host_trials else _of_equal_machines(local_trial)
+        )
+    for host in host_trials:
         speed = f"{format_rate(host.bandwidth)} and {format_seconds(host.round_trip)}"
         step = format_seconds(host.result.whole_seconds)
         rows[host.name] = f"{step} per step; {speed} over SSH; {_memory(host.result)}"
@@ -63,7 +65,7 @@ def plan_command(
             for machines, row in forecasts.items()
             for link, forecast in row.items()
         ]
-        write_json(json, {**document("plan", None, results), "trial": own._asdict()})
+        write_json(json, {**document("plan", None, results), "trial": local_trial._asdict()})
     _show_rows(rows)
     if forecasts:
         _show_table(forecasts)
@@ -84,47 +86,52 @@ def _measure(
         if names:
             hosts = stack.enter_context(Hosts(names, find_workspace(command, included)))
             hosts.prepare()
-        drawn = stack.enter_context(bars())
-        drawn.add(TASK, 0)
-        own, others = (run_trial(command), []) if hosts is None else run_trials(command, hosts)
-        drawn.finish(TASK, f"stopped after {own.steps:,} steps")
-    return own, others
+        progress = stack.enter_context(bars())
+        progress.add(TASK, 0)
+        local_trial, host_trials = (
+            (run_trial(command), []) if hosts is None else run_trials(command, hosts)
+        )
+        progress.finish(TASK, f"stopped after {local_trial.steps:,} steps")
+    return local_trial, host_trials
 
 
-def _of_equal_machines(own: TrialResult) -> dict[str, dict[str, RunForecast]]:
+def _of_equal_machines(local_trial: TrialResult) -> dict[str, dict[str, RunForecast]]:
     return {
-        str(count): {name: forecast_run([own] * count, link) for name, link in LINKS.items()}
+        str(count): {
+            name: forecast_run([local_trial] * count, link) for name, link in LINKS.items()
+        }
         for count in MACHINE_COUNTS
     }
 
 
 def _of_hosts(
-    own: TrialResult, others: Sequence[MeasuredHost]
+    local_trial: TrialResult, host_trials: Sequence[MeasuredHost]
 ) -> dict[str, dict[str, RunForecast]]:
     """Returns the forecast with the first host, with the first two, and so on."""
     forecasts = {}
-    for count, host in enumerate(others, 1):
-        bandwidth = min(each.bandwidth for each in others[:count])
-        slowest = Link(bandwidth, max(each.round_trip for each in others[:count]) / 2)
-        trials = [own, *(each.result for each in others[:count])]
+    for count, host in enumerate(host_trials, 1):
+        bandwidth = min(each.bandwidth for each in host_trials[:count])
+        slowest = Link(bandwidth, max(each.round_trip for each in host_trials[:count]) / 2)
+        trials = [local_trial, *(each.result for each in host_trials[:count])]
         forecasts[f"{count + 1}, adding {host.name}"] = {"your link": forecast_run(trials, slowest)}
     return forecasts
 
 
-def _facts(own: TrialResult) -> dict[str, str]:
-    split = f"yes, by the {own.items} {own.unit}{'s' if own.unit == 'sample' else 'es'} of a step"
-    if own.why_alone:
-        split = f"no, since {own.why_alone}. Other machines could only shard the data, or stand by"
-    elif own.why_local:
-        split += f". It takes local steps, since {own.why_local}"
-    times = [f"{format_seconds(own.whole_seconds)} whole"]
-    for fraction, seconds in reversed(own.parts[:-1]):
+def _facts(trial: TrialResult) -> dict[str, str]:
+    units = "samples" if trial.unit == "sample" else "micro-batches"
+    split = f"yes, by the {trial.items} {units} of a step"
+    if trial.why_alone:
+        split = f"no, since {trial.why_alone}. Other machines could only shard the data"
+    elif trial.why_local:
+        split += f". It takes local steps, since {trial.why_local}"
+    times = [f"{format_seconds(trial.whole_seconds)} whole"]
+    for fraction, seconds in reversed(trial.parts[:-1]):
         times.append(f"{format_seconds(seconds)} for {Fraction(fraction).limit_denominator(16)}")
     return {
-        "trains": f"{own.parameters:,} parameters, on {own.device}",
+        "trains": f"{trial.parameters:,} parameters, on {trial.device}",
         "splits": split,
         "step": ", ".join(times),
-        "memory": _memory(own),
+        "memory": _memory(trial),
     }
 
 

@@ -95,14 +95,14 @@ def run_trials(command: Sequence[str], hosts: Hosts) -> tuple[TrialResult, list[
     links = [_measured_link(remote) for remote in hosts.remotes]
     workspace = hosts.workspace
     hosts.start(lambda _: Start([HOST_TRIAL, "--", *workspace.command], workspace.variables))
-    own = run_trial(command)
+    local_trial = run_trial(command)
     measured = []
     for remote, code, link in zip(hosts.remotes, hosts.wait(), links, strict=True):
         if code:
             raise ConfigError(f"{remote.name.login}: the command has failed, so there is no plan")
         result = TrialResult.read(remote.log_file.read_text(errors="replace").splitlines()[-1])
         measured.append(MeasuredHost(remote.name.login, result, *link))
-    return own, measured
+    return local_trial, measured
 
 
 def _measured_link(remote: RemoteHost) -> tuple[float, float]:

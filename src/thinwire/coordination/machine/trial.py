@@ -1,4 +1,4 @@
-"""What a *trial* finds out: a short start of the user's command on one machine, for a plan.
+"""The result of a *trial*, which is a short start of the user's command on one machine.
 
 `thinwire plan COMMAND` starts the trial, and script/join_mode/trial/steps.py runs in its script.
 """

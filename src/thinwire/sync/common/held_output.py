@@ -167,11 +167,11 @@ class HeldOutput:
 
     def _make_temporary(self, make: Call, *args: Any, **kwargs: Any) -> Any:
         """Wraps a function of `tempfile`, whose result the script may rename to a checkpoint."""
-        made = make(*args, **kwargs)
-        name = made[1] if isinstance(made, tuple) else getattr(made, "name", made)
+        result = make(*args, **kwargs)
+        name = result[1] if isinstance(result, tuple) else getattr(result, "name", result)
         if (path := _output_path(name)) is not None:
             self._note(path)
-        return made
+        return result
 
     def _write(self, keyword: str, write: Call, *args: Any, **kwargs: Any) -> Any:
         """Wraps a function whose second argument, named `keyword`, is the path that it writes."""

@@ -29,7 +29,7 @@ from thinwire.base.command import ON_CONNECT, command_options
 from thinwire.base.ending import ending_error
 from thinwire.base.log import show_log
 from thinwire.base.private_apis.python import when_main_thread_ends
-from thinwire.base.private_apis.torch import version_of
+from thinwire.base.private_apis.torch import never_compiled, version_of
 from thinwire.coordination.plans.cut import Cut
 from thinwire.errors import ConfigError
 from thinwire.sync.common.objects import Objects
@@ -301,6 +301,7 @@ class Run:
             yield from (items[index] for index in extra_indices)
         step.is_splitting = False
 
+    @never_compiled
     def all_reduce(
         self,
         metrics: Mapping[str, float | Tensor] | None = None,
@@ -364,6 +365,7 @@ class Run:
             step.until_reduced.close()
         return values
 
+    @never_compiled
     def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Returns `[function(item) for item in items]`, of which each machine computes a share.
 

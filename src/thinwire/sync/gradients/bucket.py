@@ -116,7 +116,7 @@ class Bucket:
             pairs = zip(self.read(unread, factor).tensors, copies, strict=True)
             readable = BucketGradient([new if old is None else old for new, old in pairs], factor)
         with torch.no_grad():
-            size = self._spikes.size_of(readable.tensors, factor)
+            size = self._spikes.gradient_size(readable.tensors, factor)
         yield readable
         if size is not None:
             self._spikes.exchange_ends(size)

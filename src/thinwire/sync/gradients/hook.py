@@ -34,6 +34,7 @@ from thinwire.base.private_apis.torch import (
     ignored_by_ddp,
     is_capturing,
     is_compiled_whole,
+    never_compiled,
     norm_each,
 )
 from thinwire.base.streams import SideStream
@@ -187,6 +188,7 @@ class GradientHookState:
         self._steps, self._residuals = StoredState.from_dict(state, self._params, rank)
         self._buckets.clear()
 
+    @never_compiled
     def _send(self, ddp_bucket: GradBucket) -> Future[Tensor]:
         buffer = ddp_bucket.buffer()
         if ddp_bucket.index() == 0:

@@ -52,7 +52,7 @@ class SpikeGuard:
         self._sampled_residual = residuals[self._index][:: self._stride]
         self._usual: Tensor | None = None
 
-    def size_of(self, gradients: Sequence[Tensor | None], factor: Factor) -> Tensor | None:
+    def gradient_size(self, gradients: Sequence[Tensor | None], factor: Factor) -> Tensor | None:
         """Returns the size of a gradient that is about to be replaced by the mean."""
         gradient = gradients[self._index]
         if gradient is None:

@@ -70,6 +70,8 @@ class Connection:
         lanes: the number of TCP connections that the session uses.
         traffic: counts the session's messages; None if neither side should count them.
         has_moved: returns whether another port serves the run now, which ends the session.
+        is_deputy: whether the address is another machine's peer port. Gradients reach such a port
+            without a proxy, and so must this session.
 
     Attributes:
         trip: the seconds that the session's first request took.
@@ -89,6 +91,7 @@ class Connection:
         lanes: int = 1,
         traffic: Traffic | None = None,
         has_moved: Callable[[], bool] = bool,
+        is_deputy: bool = False,
     ) -> None:
         self._has_moved = has_moved
         self._address, self._ahead, self._changes = address, follow.ahead, changes
@@ -98,8 +101,8 @@ class Connection:
         self._muted = Muted()
         self._close_reason: str | None = None
         self._lock, self._pid = threading.RLock(), os.getpid()
-        is_local = _is_this_machine(address.host.strip("[]"))
-        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not is_local)))
+        is_direct = is_deputy or _is_this_machine(address.host.strip("[]"))
+        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not is_direct)))
         target = f"dns:///{address.target}"
         self._channels = [
             left_to_parent(grpc.insecure_channel(target, options)) for _ in range(lanes)

@@ -188,6 +188,7 @@ class PortStore(Store):
                     self._lanes,
                     None if is_own else self._traffic,
                     has_moved=lambda: current_deputy() != deputy,
+                    is_deputy=bool(deputy),
                 )
             except ConfigError as error:
                 if self._connection is None:

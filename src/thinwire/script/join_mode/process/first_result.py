@@ -56,7 +56,7 @@ class FirstLoss(NamedTuple):
 
 
 class FirstResult(NamedTuple):
-    """What went into a first step, and what came out.
+    """The inputs and the outputs of a first step.
 
     Args:
         step: the optimizer's step count before that step.

@@ -1,4 +1,4 @@
-"""Measures what synchronous steps would cost the device that trains, for `thinwire plan`."""
+"""Measures the time and the memory that synchronous steps need on the device that trains."""
 
 from __future__ import annotations
 
