@@ -120,6 +120,18 @@ def resumes():
             torch.save([model.state_dict(), optimizer.state_dict()], file)
 
 
+def logs_a_norm():
+    """Computes a gradient between its epochs, only to look at it."""
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for _ in range(3):
+        for batch in loader():
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            optimizer.step()
+        loss = cross_entropy(model(x[:99]), data.tensors[1][:99])
+        print(torch.autograd.grad(loss, model.parameters())[0].norm())
+
+
 def in_turns():
     """Two optimizers take turns on the same weights."""
     optimizers = [torch.optim.SGD(model.parameters(), lr, momentum=0.9) for lr in (0.1, 0.03)]
@@ -302,6 +314,7 @@ def lightning():
 
 
 styles = (by_hand, resumes, in_turns, misses, fails_amid_accumulation, own_rounds, copies)
+styles += (logs_a_norm,)
 styles += (own_bucket, wrapped_ranks, prints, ranks, fsdp1_ranks, accelerate, lightning)
 usual = subclass_ranks if style.startswith("subclass_ranks") else plain
 {each.__name__: each for each in styles}.get(style, usual)()

@@ -133,7 +133,7 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
         ("--max-bandwidth 1MB/h true", "give at least 100 kbit/s"),
         ("--max-bandwidth 20 true", "write 20mbit"),
         ("--min-bits 2 true", "--min-bits is for join mode"),
-        ("--min-bits 3 --listen 7077 true", "give one of 16, 8, 4, 2, 1, 0.5, 0.25"),
+        ("--min-bits 5 --listen 7077 true", "give one of 16, 8, 4, 3, 2, 1, 0.5, 0.25"),
         ("--min-bits 2 --H 8 --listen 7077 true", "--min-bits is for synchronous steps"),
         ("--H fast true", "a whole number of at least 1, auto"),
         ("--H ((1,8,0,0),) true", "from round 0 upwards"),

@@ -283,7 +283,8 @@ def test_a_term_that_one_part_lacks_counts_as_in_the_whole_batch(name, order) ->
 def test_the_generated_scripts_have_every_choice() -> None:
     scripts = [script_of(seed) for seed in range(51)]
     assert {each.loss for each in scripts} == set(LOSSES)
-    assert all(len({getattr(each, kind) for each in scripts}) > 1 for kind in Script._fields)
+    kinds = {*Script._fields} - {"checkpoint"}  # Scripts with phases have a test of their own.
+    assert all(len({getattr(each, kind) for each in scripts}) > 1 for kind in kinds)
     for script in scripts:
         compile(script.source, "train.py", "exec")
 

@@ -141,7 +141,15 @@ def test_one_machine_trains_if_the_weights_keep_drifting(run) -> None:
     outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
     assert all("keep moving apart by more than rounding" in " ".join(log.split()) for log in logs)
     assert outputs[0].count("computed 12") <= 6
-    assert run.distance(0, 1) < 0.05
+    assert run.distance(0) < 0.05
+
+
+def test_a_gradient_that_the_script_only_looks_at_changes_nothing(run) -> None:
+    run.style = "logs_a_norm"
+    run.steps = 12
+    _, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    assert warnings_in(logs) == set(), logs
+    assert run.distance(0, 1) < 0.02
 
 
 def test_a_script_that_ends_before_the_step_of_the_run_fails(run) -> None:

@@ -113,7 +113,8 @@ def test_a_machine_that_always_overflows_leaves(pair) -> None:
 def test_machines_that_round_differently_save_the_same_weights(pair, traits, is_repaired) -> None:
     pair.style = traits
     _, logs = pair.together("--speed 1", "--speed 1")
-    assert warnings_in(logs) == set(), logs
+    # A jump of 2% is more than rounding.
+    assert warnings_in(logs) == ({"machines-differ"} if "strays" in traits else set()), logs
     assert "local steps" not in logs[0]
     assert ("are replaced" in logs[0]) == is_repaired
     assert saved_by(0).equal(saved_by(1))

@@ -72,7 +72,9 @@ def module_lines(path: str, names: Iterable[str] = ()) -> Iterator[str]:
 
 def breaks(released: set[str], today: set[str]) -> list[str]:
     """Returns what would stop a program that was written for the released lines."""
-    found = [f"gone or changed: {line}" for line in sorted(released - today)]
+    # A program that passes an option still works if that option is no longer required.
+    now_optional = {line.rpartition(", default")[0] + ", required" for line in today}
+    found = [f"gone or changed: {line}" for line in sorted(released - today - now_optional)]
     for line in sorted(today - released):
         kind, _, rest = line.partition(" ")
         owner = re.split(r"\(| -", rest)[0]

@@ -215,7 +215,7 @@ class JoinedWorld(World):
 
     def grad_is_called(self, call: Callable[[], Any], loss: Tensor, inputs: list[Tensor]) -> Any:
         """Runs a call of `torch.autograd.grad`, as a backward pass if its inputs are weights."""
-        if not self.synchronous.has_weights_in(inputs):
+        if self._activity.is_evaluating or not self.synchronous.has_weights_in(inputs):
             return call()
         self.follower.passes += 1
         self._look_at(loss)

@@ -58,7 +58,7 @@ class SpikeGuard:
         if gradient is None:
             return None
         norm: Tensor = vector_norm(gradient.view(-1)[:: self._stride], dtype=torch.float32)
-        return norm * factor
+        return (norm * factor).reshape(())
 
     def exchange_ends(self, gradient_size: Tensor) -> None:
         """Runs when the residuals have received the rounding error of a gradient of this size."""

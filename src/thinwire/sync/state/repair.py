@@ -38,6 +38,8 @@ CHECK_INTERVAL = 64
 """The members compare weights at these steps after a machine has joined, then at this interval."""
 CHECKS_AFTER_FAULT = 2
 """This many steps after a fault are checked, too. The first of them ends with a repair."""
+FAULT_MEMORY = 16 * CHECK_INTERVAL
+"""A fault is forgotten if the checks of this many steps have found no other."""
 TOLERANCE = 0.01
 """Weights may differ by this fraction of the distance that they have moved, and a buffer by this
 fraction of its norm."""
@@ -147,6 +149,8 @@ class Repairs:
             if drift.fault and not has_newcomers:
                 watch.faults += 1
                 watch.checks_until = watch.steps + CHECKS_AFTER_FAULT
+            elif watch.steps > watch.checks_until + FAULT_MEMORY:
+                watch.faults = 0
         for watch in self._watches.values():
             watch.sent = None
             if has_newcomers:  # All members must have the same history.

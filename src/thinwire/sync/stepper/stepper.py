@@ -524,13 +524,19 @@ class Stepper:
             received = self.manager.repair(occasion, tensors)
         if not received:
             return
-        weights, _ = self._caller.compared_tensors(occasion.optimizer)
-        before = sample_of(weights)
+        # The tensors include those that other optimizers train in the same model.
+        numbers = [
+            n for n, state in self._optimizers.items() if state.mean in self._means.by_number
+        ]
+        weights = {number: self._caller.compared_tensors(number)[0] for number in numbers}
+        before = {number: sample_of(weights[number]) for number in numbers}
         for name, tensor in tensors.items():
             if name in received and received[name].shape == tensor.shape:
                 tensor.data.copy_(received[name])  # Another optimizer's graph may still hold it.
                 self.repaired.add(occasion.optimizer)
-        self.manager.repairs.weights_are_replaced(occasion.optimizer, before, sample_of(weights))
+        for number in numbers:
+            after = sample_of(weights[number])
+            self.manager.repairs.weights_are_replaced(number, before[number], after)
 
     # The end.
 

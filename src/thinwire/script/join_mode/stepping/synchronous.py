@@ -241,6 +241,9 @@ class SynchronousStepping(Stepping):
             first_step.has_unweighted_pass = splitter.micro_batches_left is None
 
     def backward_begins(self) -> None:
+        if self.grad_results.sums:
+            optimizers = [*self._optimizer_registry.new, *self._steps]
+            self.grad_results.forget_unassigned(optimizers, self._data.activity.counts.fetches)
         if self._unscaled or self._optimizer_registry.new:
             self.pass_begins()
         for steps in self._steps.values():

@@ -146,6 +146,13 @@ class GradResults:
         error = torch.minimum((found - total).norm(), (calls * found - total).norm())
         return CHANGES_RESULTS if error > tolerance * total.norm() else ""
 
+    def forget_unassigned(self, optimizers: Iterable[Optimizer], batch: int) -> None:
+        """Discards the results of earlier batches that the script has only looked at."""
+        if not any(map(has_gradient, optimizers)):
+            self.sums = {
+                address: each for address, each in self.sums.items() if each.batch == batch
+            }
+
     def forget(self, params: Sequence[Tensor]) -> None:
         """Discards the results for these weights."""
         for p in params:

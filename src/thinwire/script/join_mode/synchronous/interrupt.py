@@ -27,6 +27,7 @@ class InterruptHandler:
     def __init__(self, has_ranks: bool) -> None:
         self.store_state: Callable[[], None] = lambda: None
         self.is_updating = False
+        self._is_storing = False
         self.signals = Interrupts(lambda: self.is_updating, self._signal_arrives)
         numbers = []
         if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -37,10 +38,13 @@ class InterruptHandler:
 
     def _signal_arrives(self, _: bool) -> None:
         number = self.signals.number
+        is_repeated = self.is_updating or self._is_storing
+        self._is_storing = True
         try:
-            if not self.is_updating:  # Otherwise the user has pressed Ctrl-C twice.
+            if not is_repeated:
                 self.store_state()
         finally:
+            self._is_storing = False
             if number == signal.SIGTERM:
                 signal.signal(number, signal.SIG_DFL)
                 signal.raise_signal(number)

@@ -46,9 +46,10 @@ def coding_seconds(
 
     That covers everything but the link. It overwrites the gradients.
     """
+    random = torch.Generator(params[0].device).manual_seed(0)
     for p in params:
-        if p.grad is None:
-            p.grad = torch.randn_like(p)
+        if p.grad is None:  # The script has cleared it.
+            p.grad = torch.empty_like(p).normal_(generator=random)
     mean = GradientMean(params, on_host=on_host, modules=models)
     seconds = {}
     for bits in (bits for bits in WIDTHS if bits >= DEFAULT_MIN_BITS):
