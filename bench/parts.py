@@ -128,6 +128,10 @@ PARTS = {
     ),
     "gradient-codec": Part("gradients", 1, QUIET, ["bench.gradients.coding"]),
     "gradient-hook": Part("gradients", 7, LAB, ["bench.gradients.link"]),
+    "gradient-memory": Part("gradients", 3, "a GPU or its mock", ["bench.gradients.device_memory"]),
+    "full-fine-tuning": Part(
+        "gradients", 10, "", ["bench.gradients.full_fine_tuning --text {text}"]
+    ),
     "gradient-quality": Part(
         "gradients",
         90,

@@ -53,13 +53,29 @@ per parameter that the workers actually sent, including the first four steps, wh
 *Exact loss* is the loss with exact gradients. The last two columns compare the compressed run with
 the exact one: the ratio of their losses, and the difference in accuracy.
 
-The codec's options were tuned on the GPT trained from scratch, and its method was chosen on most of
-the other jobs. DistilBERT was used for neither."""
+The codec's levels were tuned on single gradients of BERT-Tiny, of all weights of Pythia, and of the
+GPT. Its scale was chosen on BERT-Tiny, the GPT and small synthetic jobs. A job or a width that
+has no row has not been measured with this codec."""
 CODING = """\
-One thread compresses normally distributed values, and each figure is the median CPU time of 21
-calls. *In copies* is that time as a multiple of `Tensor.copy_` on the same vector. The shorter
-vector fits in the CPU's cache. `apply` sums two compressed gradients. A *whole step* also copies
-the gradients of 448 tensors in and out, and validates the other worker's message."""
+One thread compresses normally distributed gradients of 448 tensors, and each figure is the median
+CPU time of 21 calls. *In copies* is that time as a multiple of `Tensor.copy_` on as many elements.
+The smaller model fits in the CPU's cache. `apply` sums two compressed gradients. A *whole step*
+also validates the other worker's message."""
+DEVICE_MEMORY = """\
+One machine holds the gradients of SmolLM2-135M on [a mock of a GPU](../../tests/integration/cuda/README.md),
+and takes one exchange. The figures are bytes per parameter beyond the gradients, as torch's own
+allocator counts them. With three machines, each sums one shard."""
+FULL = f"""\
+[An ordinary script](../gradients/full_script.py) trains all weights of SmolLM2-135M on a CPU, with AdamW, for 32 steps of 4
+samples. With thinwire, the second machine starts after step {LATE_AFTER}, and the link has 1 Gbit/s. *Peak* is
+the largest resident memory of the training process, so it includes thinwire's libraries and its
+messages. *Extra* is the difference from one machine, in bytes per parameter."""
+WAYS = {
+    ALONE: "one machine",
+    DDP: "a rank of DDP",
+    FIRST: "thinwire, the first machine",
+    LATE: "thinwire, the late machine",
+}
 FACTORING = """\
 One thread does one machine's work in a two-machine exchange, for the 22.7 M parameters of MiniLM.
 Half of the parameters are in an embedding table, of which the step uses 150 rows. *MB* is the
@@ -149,12 +165,39 @@ def _factoring_table(rows: Sequence[Row]) -> str:
     return table(("bits", "whole step, ms", "MB"), lines)
 
 
+def _device_memory_table(rows: Sequence[Row]) -> str:
+    lines = []
+    for bits in sorted({row["bits"] for row in rows}, reverse=True):
+        two, three = (find(rows, bits=bits, machines=count)[0] for count in (2, 3))
+        figures = max(two["kept"], three["kept"]), two["peak"], three["peak"]
+        lines.append([str(bits), *(f"{figure:.1f}" for figure in figures)])
+    return table(("bits", "kept", "peak, 2 machines", "peak, 3 machines"), lines)
+
+
+def _full_table(rows: Sequence[Row]) -> str:
+    alone = fmean(row["peak_bytes"] for row in find(rows, way=ALONE))
+    lines = []
+    for way, label in WAYS.items():
+        own = find(rows, way=way)
+        peak = fmean(row["peak_bytes"] for row in own)
+        losses = [row["loss"] for row in own]
+        widths = own[0].get("steps_by_width", {}).items()
+        shared = ", ".join(f"{steps} at {format_width(float(bits))}" for bits, steps in widths)
+        extra = "" if way == ALONE else f"{(peak - alone) / own[0]['parameters']:.1f}"
+        lines.append(
+            [label, f"{peak / 1e9:.2f}", extra, spread(fmean(losses), losses, ".4f"), shared]
+        )
+    return table(("process", "peak, GB", "extra", "held-out loss", "shared steps"), lines)
+
+
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     parts = ["# Compressed gradients in every step"]
     for kind, title, about, tabulate in (
         ("link", "The DDP hook beside torch's", LINK, _link_table),
         ("quality", "Fine-tunings beside exact gradients", QUALITY, _quality_table),
+        ("device memory", "Memory on the device", DEVICE_MEMORY, _device_memory_table),
+        ("full", "A full fine-tuning with a late machine", FULL, _full_table),
         ("coding", "The time of the codec", CODING, _coding_table),
         ("factoring", "The time of low-rank factors", FACTORING, _factoring_table),
     ):

@@ -69,7 +69,8 @@ def test_a_large_state_takes_no_memory_of_the_process() -> None:
 
     ones = torch.ones(1 << 20)
     before = resident()
-    found = through_a_spool(*({str(number): ones} for number in range(50)))
+    found = through_a_spool(*({str(number): [ones, ones[:1]]} for number in range(50)))
+    assert resident() - before < 0.4 * 50 * ones.nbytes
     for name in found:
-        assert copy_out(found[name]).equal(ones)
+        assert copy_out(found[name])[0].equal(ones)
     assert resident() - before < 0.4 * 50 * ones.nbytes

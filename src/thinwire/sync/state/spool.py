@@ -118,7 +118,10 @@ class _Reader:
         start = self._advance(count * dtype.itemsize)
         flat = torch.frombuffer(self._data, dtype=dtype, count=count, offset=start)
         strides = torch.empty_permuted(shape, axes, device="meta").stride()
-        return (flat if flat.nbytes >= MIN_MAPPED else flat.clone()).as_strided(shape, strides)
+        if flat.nbytes < MIN_MAPPED:
+            flat = flat.clone()
+            release_pages()  # The system maps up to megabytes around each byte that is read.
+        return flat.as_strided(shape, strides)
 
     def _advance(self, size: int) -> int:
         start = self.position
