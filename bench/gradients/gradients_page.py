@@ -62,14 +62,15 @@ CPU time of 21 calls. *In copies* is that time as a multiple of `Tensor.copy_` o
 The smaller model fits in the CPU's cache. `apply` sums two compressed gradients. A *whole step*
 also validates the other worker's message."""
 DEVICE_MEMORY = """\
-One machine holds the gradients of SmolLM2-135M on [a mock of a GPU](../../tests/integration/cuda/README.md),
-and takes one exchange. The figures are bytes per parameter beyond the gradients, as torch's own
+One machine holds the gradients of SmolLM2-135M on the mock of a GPU that `make cuda` uses, and
+takes one exchange. The figures are bytes per parameter beyond the gradients, as torch's own
 allocator counts them. With three machines, each sums one shard."""
 FULL = f"""\
-[An ordinary script](../gradients/full_script.py) trains all weights of SmolLM2-135M on a CPU, with AdamW, for 32 steps of 4
-samples. With thinwire, the second machine starts after step {LATE_AFTER}, and the link has 1 Gbit/s. *Peak* is
-the largest resident memory of the training process, so it includes thinwire's libraries and its
-messages. *Extra* is the difference from one machine, in bytes per parameter."""
+[An ordinary script](../gradients/full_script.py) trains all weights of SmolLM2-135M on a CPU, with
+AdamW, for 32 steps of 4 samples. With thinwire, the second machine starts after step {LATE_AFTER},
+and the link has 1 Gbit/s. *Peak* is the largest resident memory of the training process, so it
+includes thinwire's libraries, its messages, and memory that the allocator has not returned. *Extra*
+is the difference from one machine, in bytes per parameter. Each figure is from one run."""
 WAYS = {
     ALONE: "one machine",
     DDP: "a rank of DDP",

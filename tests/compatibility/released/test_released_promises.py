@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -52,9 +53,31 @@ def test_the_default_preset_has_its_released_keys() -> None:
     assert (default["H"], default["exchange"], default["outer"]) == (8, tw.Auto(), tw.Average())
 
 
+CORRECTED = (
+    "the hook's state: its residual counts, and the loss: [True, False], where the release had "
+    "[True, True]"
+)
+"""The archive expects the loss of the earlier 2-bit scale, 0.433. That scale shrank the gradient,
+so SGD fell behind. The loss is compared with `LOSS_OF_16_BITS` instead."""
+LOSS_OF_16_BITS = 0.3944
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
 def test_every_sample_in_the_archive_of_releases_opens() -> None:
     command = [forked.python(), "-c", FORKING, forked.python(), CHECK]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
+    corrected = done.stdout.splitlines().count(CORRECTED)
+    has_no_other_break = done.stdout.splitlines()[-1:] == [f"{corrected} breaks"]
+    assert done.returncode == 0 or (corrected and has_no_other_break), done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
+def test_a_released_state_of_the_hook_continues_to_the_loss_of_exact_gradients() -> None:
+    states = sorted(CHECK.parent.glob("*/hook/last.pt"))
+    assert states
+    for state in states:
+        command = [forked.python(), CHECK.with_name("hook.py"), state]
+        _, loss = json.loads(subprocess.check_output(command, timeout=200).splitlines()[-1])
+        assert loss == pytest.approx(LOSS_OF_16_BITS, rel=0.02)
