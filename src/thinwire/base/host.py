@@ -57,6 +57,22 @@ def empty(n: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU
     return torch.empty(n, dtype=dtype, device=device)
 
 
+SCRATCH = 1 << 26
+"""The size in bytes of the buffers that `scratch` takes from the pool."""
+
+
+def scratch(n: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> Tensor:
+    """Like `empty`, for temporaries whose sizes differ from call to call, and of any dtype.
+
+    On the host they share buffers of one size, since the pool gives up a buffer for each one of a
+    new size. Pages that are never written take no memory.
+    """
+    if n >= _LARGE and device.type == "cpu":
+        size = n * dtype.itemsize
+        return torch.from_numpy(large(max(size, SCRATCH))[:size]).view(dtype)
+    return torch.empty(n, dtype=dtype, device=device)
+
+
 def like(v: Tensor) -> Tensor:
     """Returns an uninitialised float32 vector of v's length, on v's device."""
     return empty(len(v), device=v.device)

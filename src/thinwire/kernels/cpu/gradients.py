@@ -80,6 +80,8 @@ _HALF = BLOCK // 2
 _QUARTER = BLOCK // 4
 _EIGHTH = BLOCK // 8
 _LINE = 64
+_FOUR_THIRDS = int(np.float32(4 / 3).view(np.int32)) - ONE
+"""The bits of the fraction of 1 / 0.75."""
 _GRADIENT, _ITEM_BYTES, _RESIDUAL, _LENGTH, _SKIP = range(5)
 """The rows of `places`, which has a column for each tensor. An address of 0 stands for zeros."""
 _CODES, _SCALES = range(2)
@@ -154,16 +156,34 @@ def _write(
 
 
 @merged
-def _prefetch(table: Array, tile: Number, block: Number, places: Array) -> None:
+def _place_of(table: Array, tile: Number, places: Array) -> Number:
+    """Returns a tile's gradient, its item size, its residual and its length, as in `places`.
+
+    Kernels keep these in variables. After a write to an address, they would read an array again.
+    """
+    tensor = table[tile, TENSOR]
+    gradient, residual = places[_GRADIENT, tensor], places[_RESIDUAL, tensor]
+    return gradient, places[_ITEM_BYTES, tensor], residual, places[_LENGTH, tensor]
+
+
+@merged
+def _next_tile(table: Array, tile: Number, places: Array) -> Number:
+    """Returns the addresses of the next tile's gradient and residual, the item size and stride."""
+    tile = min(tile + 1, len(table) - 1)
+    gradient, item_bytes, residual, _ = _place_of(table, tile, places)
+    start = table[tile, START]
+    return gradient + item_bytes * start, residual + 2 * start, item_bytes, table[tile, STRIDE]
+
+
+@merged
+def _prefetch(ahead: Number, block: Number) -> None:
     """Asks for a block of the next tile, since the CPU does not foresee the jumps between rows."""
-    if tile + 1 < len(table):
-        tensor = table[tile + 1, TENSOR]
-        at = table[tile + 1, START] + block * table[tile + 1, STRIDE]
-        gradient = places[_GRADIENT, tensor] + places[_ITEM_BYTES, tensor] * at
-        for line in range(0, 2 * BLOCK, _LINE):
-            prefetch_for_later(gradient + line)
-            prefetch_for_later(gradient + line + (places[_ITEM_BYTES, tensor] - 2) * BLOCK)
-            prefetch_for_later(places[_RESIDUAL, tensor] + 2 * at + line)
+    gradient, residual, item_bytes, stride = ahead
+    gradient += item_bytes * block * stride
+    for line in range(0, 2 * BLOCK, _LINE):
+        prefetch_for_later(gradient + line)
+        prefetch_for_later(gradient + line + (item_bytes - 2) * BLOCK)
+        prefetch_for_later(residual + 2 * block * stride + line)
 
 
 @merged
@@ -219,6 +239,12 @@ def _word_at(address: Number) -> Number:
 @merged
 def _weight(code: Number) -> Number:
     return _as_float(ONE - (code << WEIGHT_SHIFT))
+
+
+@merged
+def _inverse_weight(code: Number) -> Number:
+    """Returns 1 / `_weight`, without a division."""
+    return _as_float(ONE + (code >> 1) * OCTAVE + (code & 1) * _FOUR_THIRDS)
 
 
 @merged
@@ -288,11 +314,11 @@ def _inside(x: Number, count: Number, spare: Number) -> Number:
 
 @merged
 def _fresh(
-    places: Array, tensor: Number, at: Number, factor: Number, addends: Array, block: Number,
+    place: Number, at: Number, factor: Number, addends: Array, block: Number,
     shift: Number, weights: Number, bits: Number, knee: Number, spare: Number,
 ) -> Number:  # fmt: skip
-    length = places[_LENGTH, tensor]
-    x = _read(places[_GRADIENT, tensor], places[_ITEM_BYTES, tensor], at, length, spare) * factor
+    gradient, item_bytes, _, length = place
+    x = _read(gradient, item_bytes, at, length, spare) * factor
     for body in range(len(addends)):
         codes, scales = addends[body, _CODES], addends[body, _SCALES]
         x = x + _decode(codes, scales, block, shift, weights + 4 * BLOCK * body, bits, knee)
@@ -309,8 +335,6 @@ def _code(top: Number, peak: Number) -> Number:
 @merged
 def _weigh_quarters(u: Array, blocks: Number, carried: Array) -> None:
     """Divides each quarter of each block by its weight, and fills in the codes of the weights."""
-    one = full(4, np.float32(1))
-    inverses = np.empty(4, np.float32)
     for block in range(blocks):
         x = load(u, BLOCK * block, BLOCK)
         low, high = halves(_magnitudes(x))
@@ -320,10 +344,13 @@ def _weigh_quarters(u: Array, blocks: Number, carried: Array) -> None:
         top = max(a, b, c, d)
         word = _code(top, a) | _code(top, b) << 4 | _code(top, c) << 8 | _code(top, d) << 12
         carried[block] = word
-        for quarter in range(4):
-            inverses[quarter] = _weight(word >> 4 * quarter & 15)
-        store(inverses, 0, quotient(one, load(inverses, 0, 4)))
-        store(u, BLOCK * block, x * _by_quarter(inverses[0], inverses[1], inverses[2], inverses[3]))
+    # A second loop, so that the first need not wait for its maxima.
+    for block in range(blocks):
+        word = carried[block]
+        low, high = _inverse_weight(word & 15), _inverse_weight(word >> 12)
+        second, third = _inverse_weight(word >> 4 & 15), _inverse_weight(word >> 8 & 15)
+        x = load(u, BLOCK * block, BLOCK)
+        store(u, BLOCK * block, x * _by_quarter(low, second, third, high))
 
 
 @merged
@@ -420,22 +447,28 @@ def _encode_tiles(
     weights = np.empty((len(addends), BLOCK), np.float32)
     spare_at, weights_at = np.int64(spare.ctypes.data), np.int64(weights.ctypes.data)
     for tile in range(len(table)):
-        tensor, blocks = table[tile, TENSOR], table[tile, BLOCKS]
+        place, ahead = _place_of(table, tile, places), _next_tile(table, tile, places)
+        start, stride = table[tile, START], table[tile, STRIDE]
+        _, _, residual_at, length = place
+        blocks = table[tile, BLOCKS]
         first, shift = table[tile, FIRST], table[tile, SHIFT]
         _prepare(addends, first, shift, bits, weights)
         in_tile = 0
         for block in range(blocks):
-            _prefetch(table, tile, block, places)
-            at = table[tile, START] + block * table[tile, STRIDE]
+            _prefetch(ahead, block)
+            at = start + block * stride
             fresh = _fresh(
-                places, tensor, at, factor, addends, first + block, shift, weights_at, bits, knee,
+                place, at, factor, addends, first + block, shift, weights_at, bits, knee,
                 spare_at,
             )  # fmt: skip
-            residual = _read(places[_RESIDUAL, tensor], 2, at, places[_LENGTH, tensor], spare_at)
+            residual = _read(residual_at, 2, at, length, spare_at)
             x = if_below(_magnitudes(fresh), 1, fresh, _flushed(fresh + residual))
-            largest[block] = max_of(_magnitudes(x))
-            in_tile |= largest[block]
-            store(u, BLOCK * block, x if largest[block] < HUGE else _zeros())
+            store(u, BLOCK * block, x)
+            largest[block] = peak = max_of(_magnitudes(x))
+            in_tile = max(in_tile, peak)
+        for block in range(blocks if in_tile >= HUGE else 0):
+            if largest[block] >= HUGE:
+                store(u, BLOCK * block, _zeros())
         out = codes + first * bits * (BLOCK // 8)
         if not in_tile:  # Most tiles of an embedding are like this.
             for block in range(blocks):
@@ -464,15 +497,18 @@ def _gather_tiles(
     spare_at = np.int64(spare.ctypes.data)
     bits, unused = np.int64(FLOAT_BITS), np.int64(0)
     for tile in range(len(table)):
-        tensor, first = table[tile, TENSOR], table[tile, FIRST]
+        place, ahead = _place_of(table, tile, places), _next_tile(table, tile, places)
+        start, stride = table[tile, START], table[tile, STRIDE]
+        _, _, residual_at, length = place
+        first = table[tile, FIRST]
         for block in range(table[tile, BLOCKS]):
-            _prefetch(table, tile, block, places)
-            at = table[tile, START] + block * table[tile, STRIDE]
+            _prefetch(ahead, block)
+            at = start + block * stride
             fresh = _fresh(
-                places, tensor, at, factor, addends, first + block, unused, unused, bits, unused,
+                place, at, factor, addends, first + block, unused, unused, bits, unused,
                 spare_at,
             )  # fmt: skip
-            residual = _read(places[_RESIDUAL, tensor], 2, at, places[_LENGTH, tensor], spare_at)
+            residual = _read(residual_at, 2, at, length, spare_at)
             store(u, BLOCK * (first + block), _flushed(fresh + residual))
             peaks[first + block] = _as_float(max_of(_magnitudes(fresh)))
     spare[0] = 0  # Otherwise Numba frees the array after its address has been taken.
@@ -490,18 +526,20 @@ def _apply_tiles(
     spare_at, weights_at = np.int64(spare.ctypes.data), np.int64(weights.ctypes.data)
     addends_at = np.int64(addend_weights.ctypes.data)
     for tile in range(len(table)):
-        tensor, first, shift = table[tile, TENSOR], table[tile, FIRST], table[tile, SHIFT]
-        gradient, residual = places[_GRADIENT, tensor], places[_RESIDUAL, tensor]
-        length = places[_LENGTH, tensor]
+        place, ahead = _place_of(table, tile, places), _next_tile(table, tile, places)
+        start, stride = table[tile, START], table[tile, STRIDE]
+        gradient, item_bytes, residual, length = place
+        first, shift = table[tile, FIRST], table[tile, SHIFT]
+        decoded_bodies = 0 if places[_SKIP, table[tile, TENSOR]] else len(bodies)
         if gradient == 0:
             continue
         _prepare(addends, first, shift, bits, addend_weights)
         _prepare(bodies, first, shift, bits, weights)
         for block in range(table[tile, BLOCKS]):
-            _prefetch(table, tile, block, places)
-            at = table[tile, START] + block * table[tile, STRIDE]
+            _prefetch(ahead, block)
+            at = start + block * stride
             total = _zeros()
-            for body in range(0 if places[_SKIP, tensor] else len(bodies)):
+            for body in range(decoded_bodies):
                 codes, scales = bodies[body, _CODES], bodies[body, _SCALES]
                 lanes = weights_at + 4 * BLOCK * body
                 decoded = _decode(codes, scales, first + block, shift, lanes, bits, knee)
@@ -509,13 +547,13 @@ def _apply_tiles(
                     total = total + decoded
                 if body == sent and residual:
                     fresh = _fresh(
-                        places, tensor, at, factor, addends, first + block, shift, addends_at,
+                        place, at, factor, addends, first + block, shift, addends_at,
                         bits, knee, spare_at,
                     )  # fmt: skip
                     u = fresh + _read(residual, 2, at, length, spare_at)
                     _write(residual, 2, at, length, spare_at, _flushed(u - decoded))
             mean = _flushed(total * mean_factor) * loss_scale
-            _write(gradient, places[_ITEM_BYTES, tensor], at, length, spare_at, mean)
+            _write(gradient, item_bytes, at, length, spare_at, mean)
     spare[0] = 0  # Otherwise Numba frees the array after its address has been taken.
 
 
@@ -570,7 +608,7 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
 def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
     """Agrees bit for bit with `reference.gather_gradient`."""
     check_arguments(pending, FLOAT_BITS)
-    u, peaks = host.empty(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
+    u, peaks = host.scratch(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
     _Call(pending).run(_gather_tiles, u.numpy(), peaks.numpy())
     return u, peaks
 

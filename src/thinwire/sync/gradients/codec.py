@@ -249,7 +249,7 @@ class LowRankCodec:
     def _matrices_of(self, body: Sections | None) -> MatrixCopy:
         """Decodes all tiles of a body; None stands for zeros."""
         blocks, device = self._matrices.blocks, self._bucket.device
-        numbers = host.empty(BLOCK * blocks, device=device)
+        numbers = host.scratch(BLOCK * blocks, device=device)
         matrices = MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
         if body is None:
             numbers.zero_()

@@ -203,8 +203,7 @@ def _for_products(matrices: Tensor) -> Tensor:
 
 
 def _empty_like(matrices: Tensor, dtype: torch.dtype) -> Tensor:
-    memory = host.empty(matrices.numel() * dtype.itemsize, torch.uint8, matrices.device)
-    return memory.view(dtype).view(matrices.shape)
+    return host.scratch(matrices.numel(), dtype, matrices.device).view(matrices.shape)
 
 
 def _scales(matrices: Tensor) -> tuple[Tensor, Tensor]:
