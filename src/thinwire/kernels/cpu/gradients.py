@@ -391,13 +391,23 @@ def _weigh_columns(
 
 @merged
 def _round(
-    x: Array, blocks: Number, bits: Number, per_top: Number, out: Number, words: Array
+    x: Array,
+    blocks: Number,
+    bits: Number,
+    per_top: Number,
+    out: Number,
+    words: Array,
+    ahead: Number,
 ) -> None:
-    """Writes the codes of a tile to the address `out`, and its scales into `words`."""
+    """Writes the codes of a tile to the address `out`, and its scales into `words`.
+
+    It prefetches the tile `ahead`, since memory would be idle during this arithmetic.
+    """
     for block in range(blocks):
         exact = np.float32(_as_float(max_of(_magnitudes(load(x, BLOCK * block, BLOCK)))) * per_top)
         words[block] = exact.view(np.int32) + 0xFFFF >> 16
     for block in range(blocks):
+        _prefetch(ahead, block)
         inverse = np.float32(1) / _as_float(words[block] << 16) if words[block] else np.float32(0)
         codes = _rounded(load(x, BLOCK * block, BLOCK) * inverse) + (1 << bits - 1)
         _pack(out + block * bits * (BLOCK // 8), codes, bits)
@@ -406,7 +416,7 @@ def _round(
 @merged
 def _fit(
     x: Array, blocks: Number, bits: Number, per_top: Number, knee: Number, stretch: Number,
-    out: Number, words: Array, notes: Array,
+    out: Number, words: Array, notes: Array, ahead: Number,
 ) -> None:  # fmt: skip
     """Like `_round`. It has several loops, so that none waits for a division."""
     half = 1 << bits - 1
@@ -419,6 +429,7 @@ def _fit(
         inverse = np.float32(1) / notes[0, block]
         notes[1, block] = inverse if words[block] & 1 else -inverse
     for block in range(blocks):
+        _prefetch(ahead, block)
         fine = _rounded(load(x, BLOCK * block, BLOCK) * notes[1, block])
         # No code is too low, since the largest element takes the lowest one.
         codes = fine + _between(fine, np.int32(-bend), bend) + FINE * (2 * half + 1) >> 8
@@ -455,7 +466,6 @@ def _encode_tiles(
         _prepare(addends, first, shift, bits, weights)
         in_tile = 0
         for block in range(blocks):
-            _prefetch(ahead, block)
             at = start + block * stride
             fresh = _fresh(
                 place, at, factor, addends, first + block, shift, weights_at, bits, knee,
@@ -472,6 +482,7 @@ def _encode_tiles(
         out = codes + first * bits * (BLOCK // 8)
         if not in_tile:  # Most tiles of an embedding are like this.
             for block in range(blocks):
+                _prefetch(ahead, block)
                 _pack(out + block * bits * (BLOCK // 8), full(BLOCK, np.int32(1 << bits - 1)), bits)
                 store_at(scales + SCALE_BYTES * (first + block), full(1, np.int32(0)))
             continue
@@ -480,9 +491,9 @@ def _encode_tiles(
         else:
             _weigh_columns(u, blocks, shift, largest, carried, spare)
         if bits > MAX_FITTED_BITS:
-            _round(u, blocks, bits, per_top, out, words)
+            _round(u, blocks, bits, per_top, out, words, ahead)
         else:
-            _fit(u, blocks, bits, per_top, knee, stretch, out, words, notes)
+            _fit(u, blocks, bits, per_top, knee, stretch, out, words, notes, ahead)
         for block in range(blocks):
             is_valid = largest[block] < HUGE and words[block] & SCALE_MAGNITUDE <= MOST_SCALE
             word = np.int32((words[block] if is_valid else OVERFLOW) | carried[block] << 16)
