@@ -40,7 +40,10 @@ no added delay. All methods use DDP's learning rate and a single gradient bucket
 Each cell is the median of three seeds, with their range in parentheses. *Loss* is in bits per byte
 of held-out text. *MB* is the traffic of a network interface in its busier direction, including all
 headers. *Top-k* applies the compressor of Qsparse-local-SGD to the gradients: it sends the given
-percentage of the elements in two bits each, with error feedback."""
+percentage of the elements in two bits each, with error feedback.
+
+**The hook's rows come from an earlier codec,** which sent the same number of bytes, but took its
+scales from past gradients. They have not been measured with the present one."""
 PICTURE = f"![The loss against the bits on the link, for the hook, PowerSGD and top-k]({NAME}.png)"
 QUALITY = """\
 Workers in one process train [these recipes](fine_tunings.md), and split each batch equally. They

@@ -82,7 +82,7 @@ class FactoredTiles:
         u ~ (P * row scales)^T (Q * column scales)
 
     Adam divides each element by its recent magnitude, so errors count relative to the scales, which
-    are the mean magnitudes in u. A tile's numbers are (rows + columns, rank): the numbers of one
+    follow the magnitudes in u. A tile's numbers are (rows + columns, rank): the numbers of one
     row or column lie side by side, and so share the weight with which they are rounded.
 
     Source: PowerSGD (arXiv 1905.13727).
@@ -215,7 +215,8 @@ def _scales(matrices: Tensor) -> tuple[Tensor, Tensor]:
     magnitudes = torch.abs(matrices, out=_empty_like(matrices, matrices.dtype))
     row_scales = relative(magnitudes.sum(2)[:, None].float())
     column_sums = torch.bmm(row_scales.reciprocal().to(matrices.dtype), magnitudes)
-    return row_scales, relative(column_sums.float())
+    # One step only estimates what Adam will divide by, so the scales follow it halfway.
+    return row_scales.sqrt_(), relative(column_sums.float()).sqrt_()
 
 
 def _largest(vectors: Tensor) -> Tensor:
