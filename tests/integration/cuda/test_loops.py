@@ -49,7 +49,7 @@ def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) 
     run = Run(host, "listen", sizes, ["loop.py", "ddp", *wide], options=("--sync", "gradients"))
     host.finish(first := run.start(0), run.start(1, "--overflow-on", 0))
     assert "finished 32 synchronous steps" in first.output
-    run.check(places=[], expected=["slow-rounds"])
+    run.check(places=[], expected=["slow-rounds", "the arguments differ"])
 
 
 @pytest.mark.in_ci("1")
@@ -62,7 +62,7 @@ def test_synchronous_steps_keep_their_buffers_off_a_full_card(host: Host, ranks:
         True,
         False,
     ]
-    run.check(places=[], expected=["slow-rounds"])
+    run.check(places=[], expected=["slow-rounds", "the arguments differ"])
 
 
 @pytest.mark.exhaustive

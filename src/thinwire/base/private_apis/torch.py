@@ -130,7 +130,7 @@ def untransformed(tensor: Tensor) -> Tensor:
 def multiply_each(tensors: Sequence[Tensor], factor: Tensor) -> None:
     """Multiplies tensors of one device and dtype in place, by a scalar on that device."""
     multiply = TORCH.need(torch, "_foreach_mul_", "shrink the residual after a huge gradient")
-    multiply(list(tensors), factor.to(tensors[0].dtype))
+    multiply(list(tensors), factor)
 
 
 def has_gradient_hooks(tensor: Tensor) -> bool:

@@ -20,7 +20,6 @@ from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.kernels.gradient_tiles import Factor
 from thinwire.sync.gradients.partition import Piece
-from thinwire.sync.gradients.spikes import SpikeGuard
 
 RESIDUAL_DTYPE = torch.bfloat16
 
@@ -67,7 +66,6 @@ class Bucket:
         self.residuals = [residuals[piece.tensor][piece.span] for piece in pieces]
         self.entries = BLOCK * sum(blocks_of(piece.shape.entries) for piece in pieces)
         self.device = self.residuals[0].device
-        self._spikes = SpikeGuard(pieces, self.residuals)
         self._is_split = len(self.residuals[0]) < len(residuals[pieces[0].tensor])
 
     def read(self, gradients: Sequence[Tensor | None], factor: Factor) -> BucketGradient:
@@ -102,8 +100,6 @@ class Bucket:
     ) -> Iterator[BucketGradient]:
         """Like `read`. What the block writes into the result ends up in `gradients`.
 
-        The block must also update the residuals, which shrink afterwards if there was a spike.
-
         `earlier` is a result of `read` whose copies are still valid, and are not made again.
         """
         if earlier is None:
@@ -115,11 +111,7 @@ class Bucket:
             ]
             pairs = zip(self.read(unread, factor).tensors, copies, strict=True)
             readable = BucketGradient([new if old is None else old for new, old in pairs], factor)
-        with torch.no_grad():
-            size = self._spikes.gradient_size(readable.tensors, factor)
         yield readable
-        if size is not None:
-            self._spikes.exchange_ends(size)
         for gradient, written in zip(gradients, readable.tensors, strict=True):
             if gradient is not written and gradient is not None and written is not None:
                 self._write_back(gradient.detach(), written)

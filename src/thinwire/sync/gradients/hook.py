@@ -48,6 +48,7 @@ from thinwire.sync.gradients.layout import Budget, shapes_of
 from thinwire.sync.gradients.machines import RankGroups, machine_id, rank_groups
 from thinwire.sync.gradients.partition import MAX_BUCKET, partition
 from thinwire.sync.gradients.scales import needs_unbiased_scale
+from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import WIDTHS, checked_width, is_low_rank, width_of_step
 
 PROTOCOL = 2
@@ -160,6 +161,7 @@ class GradientHookState:
         self._reduced = [name for name in trained if name not in ignored]
         self._budget = Budget.of([self._shapes[name] for name in self._reduced], min(1, self._bits))
         self._steps = 0
+        self._spikes = SpikeGuard()
         # These two attributes are set in the first step.
         self._groups = RankGroups(None, None)
         self._side = SideStream(host.CPU)
@@ -268,8 +270,11 @@ class GradientHookState:
             scale = overflows.new_ones(1, dtype=torch.float32) if scale is None else scale
             scale = scale.masked_fill(overflows, math.nan)
             scaling = MeanScaling(1 / dist.get_world_size(self._group), scale)
-            for sent, is_unused in zip(self._sent, unused, strict=True):
-                self._apply(sent, scaling, overflows, is_unused)
+            parts = (part for sent in self._sent for part in sent.parts)
+            residuals = (residual for part in parts for residual in part.bucket.residuals)
+            with self._spikes.watching(self._sent[0].buffer, residuals):
+                for sent, is_unused in zip(self._sent, unused, strict=True):
+                    self._apply(sent, scaling, overflows, is_unused)
         if (local := self._groups.local) is not None:
             for sent in self._sent:
                 dist.broadcast(sent.buffer, dist.get_global_rank(local, 0), local)

@@ -35,6 +35,7 @@ from thinwire.sync.gradients.codec import (
 )
 from thinwire.sync.gradients.layout import Budget, shapes_of
 from thinwire.sync.gradients.partition import MAX_BUCKET, MIN_BUCKET, assign_shards, partition
+from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
 from thinwire.sync.reducer.bodies import Body, DeviceBody
 from thinwire.sync.reducer.checksums import checksum_of_tensors
@@ -93,6 +94,10 @@ class GradientMean:
         self._early_passes = 0
         self._side = SideStream(self._device)
         self._steps = 0
+        self._spikes = SpikeGuard()
+        # A sample would miss the few rows of a table that have a gradient.
+        sizes = [(not shape.is_table, shape.entries) for shape in self.shapes]
+        self._sampled_param = self.params[sizes.index(max(sizes))]
         # Gradients on another device cross the bus only once: their copies are kept for `apply`.
         self._keeps_copies = self._device != params[0].device
         self._copies: dict[int, BucketGradient] = {}
@@ -196,6 +201,10 @@ class GradientMean:
             self._copies = {}
             with torch.no_grad():
                 zero_each(grads)
+
+    def watching_spikes(self) -> AbstractContextManager[None]:
+        """Returns a context for all calls of `apply` or `apply_sum` in one exchange."""
+        return self._spikes.watching(self._sampled_param.grad, self.residuals)
 
     def apply(
         self,

@@ -395,9 +395,10 @@ class Reduction:
             bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()
         }
         self.mean.begin_writing({*frames.missing()}, counts)
-        for bucket, bodies in bodies_by_bucket.items():
-            weight = self._sent[bucket].contribution.factor
-            self.mean.apply(bucket, bodies, self._bits, weight, scaling)
+        with self.mean.watching_spikes():
+            for bucket, bodies in bodies_by_bucket.items():
+                weight = self._sent[bucket].contribution.factor
+                self.mean.apply(bucket, bodies, self._bits, weight, scaling)
         return frames
 
     def _counted_bodies(self, sent: _SentBucket, counted: Sequence[int]) -> list[Body | DeviceBody]:
@@ -418,16 +419,17 @@ class Reduction:
                     info = frames.infos[owner]._replace(overflows=True)
                     return Frames({**frames, owner: frames[owner].with_info(info)})
         self.mean.begin_writing({*frames.missing()}, counts)
-        for bucket, sent in self._sent.items():
-            assert sent.total is not None
-            self.mean.apply_sum(
-                bucket,
-                sent.total,
-                self._bits,
-                weight=sent.contribution.factor if counts else 0.0,
-                body=sent.body if counts else None,
-                owned=self._shards[bucket].get(self._machine, range(0)),
-                addends=sent.addends,
-                scaling=scaling,
-            )
+        with self.mean.watching_spikes():
+            for bucket, sent in self._sent.items():
+                assert sent.total is not None
+                self.mean.apply_sum(
+                    bucket,
+                    sent.total,
+                    self._bits,
+                    weight=sent.contribution.factor if counts else 0.0,
+                    body=sent.body if counts else None,
+                    owned=self._shards[bucket].get(self._machine, range(0)),
+                    addends=sent.addends,
+                    scaling=scaling,
+                )
         return frames
