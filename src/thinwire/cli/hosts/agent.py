@@ -19,6 +19,7 @@ from typing import IO
 import psutil
 
 from thinwire.base.files import NoLocks, lock
+from thinwire.base.platforms import native
 from thinwire.cli.hosts.messages import (
     Echo,
     Failure,
@@ -102,12 +103,11 @@ def _prepare(
 
 def _run(program: Path, start: Start, requests: IO[bytes]) -> int:
     """Runs the command, and returns its exit code as a shell would."""
-    command = subprocess.Popen(
-        [program, *start.arguments],
+    command = native.start_apart(
+        [str(program), *start.arguments],
         env={**os.environ, "PYTHONUNBUFFERED": "1", **start.variables},
         stdin=subprocess.DEVNULL,
         stderr=subprocess.STDOUT,
-        start_new_session=True,
     )
     threading.Thread(target=_follow, args=(requests, command), daemon=True).start()
     try:
@@ -130,5 +130,4 @@ def _end(command: subprocess.Popen[bytes], timeout: float = KILL_TIMEOUT) -> Non
     command.send_signal(signal.SIGINT)
     with suppress(subprocess.TimeoutExpired):
         command.wait(timeout)
-    with suppress(ProcessLookupError):
-        os.killpg(command.pid, signal.SIGKILL)
+    native.end_apart(command.pid, is_running=command.poll() is None, at_once=True)
