@@ -108,10 +108,11 @@ def test_a_host_behind_a_tunnel_comes_back_after_a_reboot(lan) -> None:
 
 
 @pytest.mark.exhaustive
-def test_an_interrupted_run_continues_with_other_hosts(lan) -> None:
+@pytest.mark.parametrize("hosts", ["pc2,pc3", "pc2"])
+def test_an_interrupted_run_continues_with_other_hosts(lan, hosts) -> None:
     (lan.folder / "held").touch()
-    started = lan.start(*RUN, "pc2,pc3", "python", "train.py")
-    line_with("step 6 with 8", started.stdout)
+    started = lan.start(*RUN, hosts, "python", "train.py")
+    line_with("step 6 with", started.stdout)
     os.killpg(started.pid, signal.SIGINT)
     ended(started, -signal.SIGINT)
     (lan.folder / "held").unlink()
