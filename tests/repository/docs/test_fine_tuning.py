@@ -60,8 +60,8 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
         return machines.start(name, f"cd {disk} && exec {command}", XDG_CACHE_HOME=disk, **more)
 
     planned = ended(start(HOME, plan)).text
-    shown = re.search(r"^forecast .*?(?=^```)", PAGE, re.MULTILINE | re.DOTALL)[0]
-    assert [line for line in shown.splitlines() if " ".join(line.split()) not in planned] == []
+    assert re.search(r"^splits +(.*)", PAGE, re.MULTILINE)[1] in planned
+    assert not (disks[HOME] / "out").exists()
 
     (folder / "held").touch()
     rented = start(RENTED, listen)

@@ -56,7 +56,7 @@ class SpikeGuard:
 
 
 def _shrink(residuals: list[Tensor], factor: Tensor) -> None:
-    factor = factor.to(residuals[0])
+    factor = factor.to(residuals[0].dtype)
     # Reading the factor would wait for a GPU, which multiplies in less time than that.
     if not (factor.is_cpu and factor == 1):
         multiply_each(residuals, factor)
@@ -64,5 +64,5 @@ def _shrink(residuals: list[Tensor], factor: Tensor) -> None:
 
 def _sampled_norm(gradient: Tensor) -> Tensor:
     stride = gradient.numel() // SAMPLED_ELEMENTS | 1  # An odd stride reaches all columns.
-    norm: Tensor = vector_norm(gradient.detach().flatten()[::stride], dtype=torch.float32)
+    norm: Tensor = vector_norm(gradient.detach().flatten()[::stride].float())
     return norm

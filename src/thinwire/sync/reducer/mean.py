@@ -96,8 +96,12 @@ class GradientMean:
         self._steps = 0
         self._spikes = SpikeGuard()
         # A sample would miss the few rows of a table that have a gradient.
-        sizes = [(not shape.is_table, shape.entries) for shape in self.shapes]
-        self._sampled_param = self.params[sizes.index(max(sizes))]
+        sizes = {
+            (bucket, index): (not piece.shape.is_table, piece.shape.entries)
+            for bucket, (_, pieces) in enumerate(parts)
+            for index, piece in enumerate(pieces)
+        }
+        self._sampled_piece = max(sizes, key=sizes.__getitem__)
         # Gradients on another device cross the bus only once: their copies are kept for `apply`.
         self._keeps_copies = self._device != params[0].device
         self._copies: dict[int, BucketGradient] = {}
@@ -204,7 +208,11 @@ class GradientMean:
 
     def watching_spikes(self) -> AbstractContextManager[None]:
         """Returns a context for all calls of `apply` or `apply_sum` in one exchange."""
-        return self._spikes.watching(self._sampled_param.grad, self.residuals)
+        bucket, index = self._sampled_piece
+        gradient = self.params[self._buckets[bucket].pieces[index].tensor].grad
+        if self._keeps_copies:  # The copies are where the residuals are, and get the mean, too.
+            gradient = self._copies[bucket].tensors[index] if bucket in self._copies else None
+        return self._spikes.watching(gradient, self.residuals)
 
     def apply(
         self,
