@@ -161,6 +161,7 @@ def test_a_host_that_cannot_run_the_command_gets_one_line(lan) -> None:
     assert all(line.startswith(f"thinwire: {e}") for line, e in zip(lines, expected, strict=True))
     (lan.project / ".gitignore").write_text("data/\n")
     (lan.project / "data").mkdir()
+    (lan.project / "data" / "train.csv").write_text("1,2\n")
     output = ended(lan.start(*RUN, "pc2", "python", "train.py", "--data=data"), 2)
     assert output.startswith("thinwire: pc2: 'data' does not exist there")
     assert output.endswith("add --send data\n")
