@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from bench import optimizers, overhead, stored, stored_tables
-from bench.gradients import gradients_page
+from bench.gradients import gradients_page, harm_page
 from bench.headline import headline_page, synchronous_page
 from bench.lan import gpu_jobs_page, lan_page
 from bench.papers import papers_page
@@ -28,6 +28,7 @@ OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "jobs": jobs_page.page,
     "fine_tunings": fine_tunings_page.page,
     "gradients": gradients_page.page,
+    "harm": harm_page.page,
     "optimizers": optimizers.page,
     "overhead": overhead.page,
 }
@@ -56,6 +57,7 @@ def main() -> None:
     synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
     lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
     gradients_page.draw(stored.rows_of("gradients"), stored.FOLDER / "gradients.png")
+    harm_page.draw(stored.rows_of("harm"), stored.FOLDER / "harm.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 

@@ -15,6 +15,8 @@ from thinwire.sync.gradients.widths import format_width
 NAME = "gradients"
 EXACT = 32
 """The bits that stand for exact gradients."""
+GUARDED = 0
+"""The bits that stand for the fewest that the guard allows."""
 MACHINES = 2
 RATE = 100e6
 FLOAT16_HOOK = "torch's float16 hook"

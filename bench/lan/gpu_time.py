@@ -9,7 +9,7 @@ from inspect import signature
 from typing import Any
 
 from bench.lan.gpu_jobs_page import GPU_FLOPS, TILE_SIDE
-from thinwire.sync.costs import choice
+from thinwire.sync.costs import estimates
 from thinwire.sync.gradients.layout import NUMBER_BITS
 from thinwire.sync.gradients.tiles import POWER_ITERATIONS
 from thinwire.sync.gradients.widths import is_low_rank
@@ -27,7 +27,7 @@ PRODUCTS = {
 def charge(scale: float) -> None:
     """Lets this process sleep for each product, as if each parameter were `scale` on a GPU."""
     # The run must choose its width from the estimate that it would have on that GPU.
-    choice.FACTORING_ON_CPU = scale * choice.FACTORING_ON_GPU
+    estimates.FACTORING_ON_CPU = scale * estimates.FACTORING_ON_GPU
     for name, products in PRODUCTS.items():
         setattr(GradientMean, name, _charged(getattr(GradientMean, name), scale * products))
 

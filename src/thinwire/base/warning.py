@@ -74,6 +74,8 @@ WarningName = Literal[
     "worker-layout",
 ]
 
+LOGGED: dict[str, str] = {}
+"""The first text of each kind of warning that this process has logged, by name, for reports."""
 _LOG = logging.getLogger("thinwire")
 
 
@@ -102,6 +104,7 @@ def log_warning(
     if mild:
         log.info(text, *values, stacklevel=2)
     else:
+        LOGGED.setdefault(name, text % values if values else text)
         log.warning(with_name(name, text), *values, stacklevel=2)
 
 

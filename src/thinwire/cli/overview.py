@@ -12,7 +12,7 @@ from thinwire.base.units import format_seconds
 if TYPE_CHECKING:
     from thinwire.cli.join.heartbeat import Heartbeat
     from thinwire.cli.join.registry import Registry
-    from thinwire.coordination.machine.channel import ExchangeStatus, Transfer
+    from thinwire.coordination.machine.channel import CompressionStatus, ExchangeStatus, Transfer
 
 HEADS = (
     "machine",
@@ -93,6 +93,15 @@ class Overview:
         if self.state_of(machine) != "training" or not self.heartbeats[machine].exchange:
             return None
         return ExchangeStatus(*self.heartbeats[machine].exchange)
+
+    @property
+    def compression(self) -> CompressionStatus | None:
+        """The widths of the machine with the most synchronous steps; None if none has taken any."""
+        from thinwire.coordination.machine.channel import CompressionStatus
+
+        lists = (each.compression for each in self.heartbeats.values() if each.compression)
+        statuses = map(CompressionStatus.of, lists)
+        return max(statuses, key=lambda status: sum(status.steps.values()), default=None)
 
     def since_step(self, machine: int) -> float | None:
         """Returns the seconds since a machine's last step; None if it took none since starting."""
@@ -200,6 +209,8 @@ class Overview:
 
         if exchange := next(filter(None, map(self.exchange_of, self.heartbeats)), None):
             yield str(exchange)
+        if compression := self.compression:
+            yield f"compression: {compression}"
         for machine, heartbeat in self.heartbeats.items():
             said = []
             state = self.state_of(machine)
@@ -216,6 +227,8 @@ class Overview:
             if len(heartbeat.shares) > 1:
                 changes = (f"{share:.0%} from step {step:,}" for step, share in heartbeat.shares)
                 said.append(f"its share: {', '.join(changes)}")
+            if heartbeat.warnings:
+                said.append(f"its log has the warnings [{'], ['.join(heartbeat.warnings)}]")
             if heartbeat.start > 1:
                 said.append(f"started {heartbeat.start} times")
             if heartbeat.error:
@@ -263,16 +276,21 @@ class Overview:
                 "bytes_received": heartbeat.received,
                 "transfers": [_transfer_json(each) for each in _transfers(heartbeat)],
                 "exchange": exchange._asdict() if exchange else None,
+                "warnings": heartbeat.warnings,
                 "starts": heartbeat.start,
                 "last_error": heartbeat.error or None,
             })  # fmt: skip
         left = self.seconds_left
+        compression = self.compression
+        widths = compression.steps.items() if compression else ()
         return {
             "place": self.place,
             "state": self.state,
             "healthy": self.is_healthy,
             "store_error": self.store_error or None,
             "data_left_out": self.left_out,
+            "widths": [{"bits": bits, "steps": steps} for bits, steps in widths],
+            "compression_cost": compression.cost if compression else None,
             "step": front.step,
             "steps": front.steps or None,
             "round": max((heartbeat.round for heartbeat in self.heartbeats.values()), default=0),

@@ -177,6 +177,8 @@ def _pieces(
                 run.evaluations.append(_with_numbers(line, fields, texts))
             elif line["event"] == "result":
                 run.result = line
+            elif line["event"] == "note":
+                run.notes.append(str(line.get("text")))
         for method, run in runs.items():
             run.status, run.error = status, error
             at = _with_numbers(first, fields, texts).get("step") if begin else None

@@ -25,6 +25,7 @@ class Run:
         result: its result line, or nothing.
         status: "done", "interrupted", "failed", or "unfinished" if the log has no end.
         error: why it failed, if it did.
+        notes: its warnings, and what compression has cost it.
     """
 
     file: Path
@@ -36,6 +37,7 @@ class Run:
     result: Line = field(default_factory=dict)
     status: str = "unfinished"
     error: str = ""
+    notes: list[str] = field(default_factory=list)
 
     @property
     def settings(self) -> Line:

@@ -7,11 +7,11 @@ noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
 from __future__ import annotations
 
 import re
-from collections import deque
 from typing import Any
 
 from thinwire.algorithm.default_method.loss_rise import LossRise
 from thinwire.base.warning import log_warning
+from thinwire.sync.common.tolerance import ends_in
 
 FIRST_STEPS = 4
 """The number of steps over which the initial loss is averaged."""
@@ -20,8 +20,6 @@ WINDOW = 32
 DEEP_FALL = 100.0
 CROSS_ENTROPY = re.compile(r"NllLoss|LogSoftmax|Cross_?Entropy|Fused(Linear|Loss)", re.IGNORECASE)
 """Matches autograd's names for cross-entropy operations, including those fused with a layer."""
-MAX_NODES = 32
-"""The maximum number of autograd nodes that are searched for a cross-entropy, from the loss on."""
 SEARCHED_PASSES = 16
 """The number of initial backward passes whose losses are searched for a cross-entropy."""
 
@@ -45,7 +43,7 @@ class LossFall:
         self._passes += 1
         if self._first is None and not self.is_over and self._passes <= SEARCHED_PASSES:
             # A classifier's training loss falls that far by memorizing, which needs no precision.
-            self.is_over = _is_cross_entropy(losses)
+            self.is_over = ends_in(losses, CROSS_ENTROPY)
 
     def step_ends(self, total: float, steps: int) -> None:
         """Warns at most once of a deep fall. `total` is the summed loss of all `steps` steps."""
@@ -108,17 +106,3 @@ class LossWatch:
                 "checkpoint with a lower learning rate, or start again with --H 8, which waits "
                 "for the link", steps, rise.latest, rise.first, rise.best,
             )  # fmt: skip
-
-
-def _is_cross_entropy(losses: Any) -> bool:
-    """Returns whether a cross-entropy is among the last operations before these losses."""
-    roots = losses if isinstance(losses, (list, tuple)) else (losses,)
-    nodes = deque(getattr(loss, "grad_fn", None) for loss in roots)
-    for _ in range(MAX_NODES):
-        node = nodes.popleft() if nodes else None
-        if node is None:
-            continue
-        if CROSS_ENTROPY.search(node.name()):
-            return True
-        nodes.extend(parent for parent, _ in node.next_functions if parent is not None)
-    return False

@@ -5,7 +5,8 @@ and then read manager.py. Each part imports only those above it:
 
     gradients/    the codec, and the DDP hook
     reducer/      from each machine's gradient to the mean
-    costs/        how fast the links are, and how many bits per element they can carry
+    harm/         what compression costs the loss, and how few bits that allows
+    costs/        times the steps and the links, and finds the fastest width and machines
     group/        the members' exchanges, and how they agree on a new view after a fault
     state/        weights and optimizer state: stores, compares and repairs them
     membership/   how machines find each other, hand over the training state, and stay or leave

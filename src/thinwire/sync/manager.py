@@ -39,10 +39,9 @@ from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, unless_stopped
 from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError, FrameError, ThinwireError
-from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
+from thinwire.sync.costs.estimates import gradients_on_link
 from thinwire.sync.costs.routes import Routes
 from thinwire.sync.gradients.layout import fewest_bits
-from thinwire.sync.gradients.widths import width_of_step
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
@@ -76,6 +75,7 @@ class Manager:
 
     Attributes:
         member: the machine's group, the shares, and whether the run has switched to local steps.
+        reviewer: chooses the width, the shares and the machines.
         repairs: decides when the members' weights are compared and repaired.
     """
 
@@ -85,9 +85,9 @@ class Manager:
         self._setup = setup
         self._candidate = Candidate(self.member)
         self._leader = Leader(self.member)
-        self._reviewer = Reviewer(self.member)
+        self.reviewer = Reviewer(self.member)
         self._decisions = ExchangeDecisions(
-            self.member, self._candidate, self._reviewer, self.repairs
+            self.member, self._candidate, self.reviewer, self.repairs
         )
         self._overlap = BackwardOverlap()
         self._clock = setup.driver.system.monotonic
@@ -122,14 +122,9 @@ class Manager:
 
     @property
     def chosen_bits(self) -> float:
-        """The number of bits per gradient element that the group has chosen."""
-        return self.member.choice.bits if self.member.choice else SAFE_BITS
-
-    @property
-    def bits(self) -> float:
-        """The bits per element in the next exchange. A group's first exchanges may use more."""
-        group = self.member.group
-        return width_of_step(self.chosen_bits, group.index if group else 0)
+        """The number of bits per gradient element that the group uses, except in a trial."""
+        widths = self.reviewer.widths
+        return widths.chosen if widths.bits == self.member.bits else self.member.bits
 
     @property
     def why_local(self) -> str:
@@ -207,7 +202,7 @@ class Manager:
         group = self.member.group
         if group is None or self.is_newcomer or len(mean.buckets) < 2 or not contribution.factor:
             return
-        if (reduction := group.begin_early(mean, self.bits)) is not None:
+        if (reduction := group.begin_early(mean, self.member.bits)) is not None:
             self._overlap.pass_begins(reduction, contribution)
 
     def backward_ends(self) -> None:
@@ -253,7 +248,7 @@ class Manager:
 
     def request_review(self) -> None:
         """Makes the members exchange their measurements soon, for example before the last step."""
-        self._reviewer.request()
+        self.reviewer.request()
 
     def await_turn(self) -> bool:
         """Waits for another machine on this computer, if they take turns in the next step.
@@ -261,10 +256,10 @@ class Manager:
         Returns:
             Whether this machine is the only one on the computer that computes in that step.
         """
-        solo = self._reviewer.solo_step
+        solo = self.reviewer.solo_step
         if solo is None:
             return False
-        self._reviewer.solo_step = None
+        self.reviewer.solo_step = None
         if self.group is None:
             return False
         if solo.after is not None:
@@ -382,13 +377,13 @@ class Manager:
 
         def frame_of_attempt() -> StepFrame:
             nonlocal frame
-            if frame.header.report is None and self._reviewer.is_due(group):
+            if frame.header.report is None and self.reviewer.is_due(group):
                 report = self._complete_report(measurements.report(), group, mean, frame)
                 frame = StepFrame(frame.header._replace(report=report), frame.statistics)
             return frame
 
         start_time = self._clock()
-        bits = self.bits
+        bits = member.bits
         while True:
             try:
                 exchanged = yield from group.exchange(mean, bits, frame_of_attempt, contribution)
@@ -403,8 +398,8 @@ class Manager:
             member.drop_group()
             self._decisions.follow(orders)
             return None
-        self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
-        if exchanged.frames.reports or self._reviewer.is_near(group):
+        self._note_end_of_exchange()
+        if exchanged.frames.reports or self.reviewer.is_near(group):
             connections = group.mailbox.connections
             member.link.exchange_ends(
                 exchanged.received, connections, start_time, sum(mean.entries), bits
@@ -415,10 +410,9 @@ class Manager:
             member.lineage.follow(branch, self._setup.replica.position)
         return exchanged
 
-    def _note_end_of_exchange(self, is_typical: bool) -> None:
+    def _note_end_of_exchange(self) -> None:
         time = self._clock()
-        if is_typical:
-            self._reviewer.exchange_ends(time)
+        self.reviewer.exchange_ends(time)
         # Decide on the next meeting now, so that all ranks learn of it with the exchange's result.
         next_step_at = time + (time - self._exchanged_at)
         self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
@@ -439,17 +433,16 @@ class Manager:
         link = link._replace(
             round_seconds=costs.round,
             entries=costs.entries,
-            is_fixed=self._setup.local_steps != "allowed",
+            is_fixed=self._setup.local_steps != "allowed" or bool(self.member.why_intolerant()),
             exchanges=exchanges,
-            factoring_seconds=costs.factoring,
             asked_bits=self._setup.min_bits,
             reachable_bits=self._reachable_bits,
         )
         return report._replace(
             link=link,
             has_share=frame.header.gradient.divisor > 0,
-            period=self._reviewer.period(exchanges),
             keeps_machines=self._setup.keeps_machines,
+            is_tolerant_kind=not estimates.why_intolerant,
             is_last_step=estimates.steps_left is not None and estimates.steps_left <= 1,
             why_alone=self.member.why_alone,
         )

@@ -59,7 +59,6 @@ class PeerConnection:
         self.is_relayed = False
         self.leads_to_listener = False
         self.trip = 0.0
-        self.host_delay = 0.0
         self._cluster = cluster = network.cluster
         self._scheduler = cluster.scheduler
         self._machine = network.machine

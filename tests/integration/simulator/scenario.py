@@ -122,6 +122,7 @@ class Scenario:
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
         min_bits: as `--min-bits`; 0 without that option.
+        tolerated_bits: fewer bits harm the job. A job that needs more than 1 bears no local steps.
         may_drop: whether a run with local steps has chosen them itself, and so may drop machines.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
@@ -152,6 +153,7 @@ class Scenario:
     swaps_notes: bool = False
     free_bytes: float | None = None
     seed: int = 0
+    tolerated_bits: float = 0.5
 
     @property
     def numbers(self) -> int:

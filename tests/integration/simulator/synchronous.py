@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, deque
 from functools import partial
 from typing import NamedTuple
 from zlib import crc32
@@ -23,7 +23,7 @@ from thinwire.coordination.state.phases import has_rounds
 from thinwire.coordination.store.driver import Driver, followed_steps
 from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import Manager, is_wanted
 from thinwire.sync.membership.candidate import CatchUp
@@ -31,7 +31,15 @@ from thinwire.sync.membership.meeting import OFFERS, WANTS, Want, can_answer
 from thinwire.sync.membership.member import Setup
 from thinwire.sync.membership.review import Measurements
 from thinwire.sync.reducer.checksums import are_finite
-from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, Report, StepFrame, StepHeader
+from thinwire.sync.reducer.frames import (
+    GradientInfo,
+    HarmReading,
+    ReplicaCheck,
+    Report,
+    StepFrame,
+    StepHeader,
+    StepSample,
+)
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.state.drift import make_drift_check
@@ -39,6 +47,8 @@ from thinwire.sync.state.repair import Occasion
 
 BUCKETS = 2
 """In every other step, the second is sent ahead."""
+HARM = 0.1
+"""The share of the loss that a width costs if the job does not tolerate it."""
 
 
 class Waited(NamedTuple):
@@ -79,6 +89,9 @@ class SynchronousScript(Script):
         self.waits: list[Waited] = []
         self.steps_behind = 0
         self._has_just_caught_up = False
+        self._samples: deque[StepSample] = deque(maxlen=20)
+        self._reading: HarmReading | None = None
+        self._computed_at = 0.0
 
     def run(self) -> int:
         scenario = self._scenario
@@ -123,7 +136,7 @@ class SynchronousScript(Script):
         self._was_in_group = self.sync is not None and self.sync.group is not None
         windows.step_sampler.skims = self._target - self.step > MAX_READ_AHEAD
         self._fraction = windows.assign(self.step)
-        self._machine.compute_step(self.process, self._fraction)
+        self._compute()
         if self.sync is not None and self._scenario.swaps_notes:
             was_in_group = self.sync.group is not None
             self._swap_notes()
@@ -150,6 +163,18 @@ class SynchronousScript(Script):
         status.step = self.step
         status.steps = self._scenario.steps
         self._tracker.trains("", is_alone=self.sync.group is None)
+
+    def _compute(self) -> None:
+        """Computes this machine's part, and times it together with the exchange before it."""
+        scheduler = self.process.node.scheduler
+        began = scheduler.now
+        self._machine.compute_step(self.process, self._fraction)
+        if self.last_exchange is None:
+            self._samples.clear()
+        else:
+            times = scheduler.now - began, began - self._computed_at
+            self._samples.append(StepSample(self.last_exchange[1], self.windows.plan, *times))
+        self._computed_at = scheduler.now
 
     def _swap_notes(self) -> None:
         """Most steps have none. In some, the scripts differ in their notes' count or topic."""
@@ -302,7 +327,7 @@ class SynchronousScript(Script):
         exchange = sync.group.view.group, sync.group.index
         parts = self._machine.models
         parts[exchange, self.rank] = samples
-        bits = sync.bits
+        bits = sync.member.bits
         info = GradientInfo(self._mean.layout, len(samples), is_whole=self._fraction == 1)
         for half, grad in zip(
             self._mean.params, self._model.trained.grad.chunk(BUCKETS), strict=True
@@ -312,7 +337,11 @@ class SynchronousScript(Script):
             # Now and then its gradients change afterwards.
             changes = self._scenario.swaps_notes and (self.step + self.rank) % 5 == 0
             ahead.send_bucket(1, Contribution(len(samples) + changes, info.is_whole))
-        own = StepFrame(StepHeader(info, check=self._check))
+        own = StepFrame(StepHeader(info, check=self._check, harm=self._reading))
+        self._reading = None
+        if samples and sync.member.guard.is_probe_due(sync.group.index):
+            cost = HARM * (bits < self._scenario.tolerated_bits) / len(sync.group.members)
+            self._reading = HarmReading(cost)
         measurements = Measurements(self._report, lambda: self.windows.work)
         exchanged = self._call(sync.all_reduce, self._mean, own, 1.0, measurements)
         if exchanged is None:
@@ -329,7 +358,8 @@ class SynchronousScript(Script):
         unread = self.windows.step_sampler.take_unread(late=0, slots_per_step=1)
         whole = seconds / self._fraction
         plan = self.windows.plan
-        return Report(StepReport(plan, seconds, self._fraction, whole, True, unread=unread))
+        step = StepReport(plan, seconds, self._fraction, whole, True, unread=unread)
+        return Report(step, samples=[*self._samples], is_whole_current=True)
 
     # The `Replica`.
 
@@ -355,9 +385,9 @@ class SynchronousScript(Script):
         return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
 
     def estimates(self) -> TrainingEstimates:
-        return TrainingEstimates(
-            self._machine.hardware.step_seconds, self._scenario.steps - self.step
-        )
+        why_intolerant = "it is a precise regression" * (self._scenario.tolerated_bits > 1)
+        steps_left = self._scenario.steps - self.step
+        return TrainingEstimates(self._machine.hardware.step_seconds, steps_left, 1, why_intolerant)
 
     def is_finite(self) -> bool:
         return are_finite([self._model.trained])

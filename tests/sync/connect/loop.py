@@ -18,7 +18,7 @@ from pathlib import Path
 from thinwire.algorithm.waits import Wait
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session
-from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.membership import leader
 
 

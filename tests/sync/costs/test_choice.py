@@ -6,7 +6,7 @@ from itertools import groupby
 import pytest
 
 from thinwire.algorithm.waits import Wait
-from thinwire.sync.costs.choice import LOCAL, Choice, StepCosts, best_bits, why_local
+from thinwire.sync.costs.estimates import LOCAL, Choice, StepCosts, best_bits, why_local
 
 
 def costs_at(mbit: float) -> StepCosts:

@@ -8,8 +8,8 @@ import pytest
 from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
-from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.costs.contention import first_solo_step, solo_step_role, whole_steps_alone
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.reducer.frames import Report
 from thinwire.sync.stepper.summary import Advice, StepSummary
 

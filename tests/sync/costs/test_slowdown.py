@@ -3,14 +3,14 @@
 from types import SimpleNamespace
 
 import pytest
+from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.slowdown import MIN_SECONDS, Slowdown
-from thinwire.sync.costs.choice import MIN_STEPS, Choice, StepCosts
+from thinwire.sync.costs.estimates import MIN_STEPS, Choice, StepCosts
 from thinwire.sync.costs.link import BURST_SECONDS, KEPT_TIMES, LinkTimer
-from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 from thinwire.sync.reducer.frames import Report
 from thinwire.transport.peers.messages import Kind, Message, Tag
 

@@ -8,7 +8,7 @@ import torch
 from tests.sync.in_memory import Exchange, assert_is_held, gradients_of, residual_of, state_of
 from thinwire.base import host
 from thinwire.errors import FrameError
-from thinwire.sync.costs.choice import gradients_on_link
+from thinwire.sync.costs.estimates import gradients_on_link
 from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import (
     BatchLabel,

@@ -139,6 +139,11 @@ def has_gradient_hooks(tensor: Tensor) -> bool:
     return any(not str(getattr(hook, "__module__", "")).startswith("thinwire.") for hook in hooks)
 
 
+def count_gradient_hooks(tensors: Sequence[Tensor]) -> int:
+    """Returns the number of `register_hook` hooks on some tensors, without a call for each."""
+    return sum(map(len, filter(None, map(attrgetter("_backward_hooks"), tensors))))
+
+
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
         # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel assumes that all

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
+from thinwire.base.warning import WarningName
 from thinwire.coordination.machine.channel import ExchangeStatus, State, Transfer, TransferKind
 
 LIMIT = 1 << 14
@@ -55,7 +56,8 @@ class Heartbeat:
         since_step, since_round: the seconds since the script's last step and round; -1 for none.
         is_hung, is_stalled: see `HangWatch`.
         sent, received: the bytes sent and received over the machine's link since this start.
-        exchange: see `Status`.
+        exchange, compression: see `Status`.
+        warnings: the names of the warnings that the script has logged.
         peer_port: the HOST:PORT at which other machines can call this one; "" if they cannot.
         restarts: whether the launcher has `--restart`.
     """
@@ -99,6 +101,8 @@ class Heartbeat:
     shares: list[list[float]] = field(default_factory=list)
     behind: int = 0
     exchange: list[Any] = field(default_factory=list)
+    compression: list[float] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     is_stalled: bool = False
     peer_port: str = ""
     restarts: bool = False
@@ -145,11 +149,13 @@ class Heartbeat:
         values = {name: stored[key] for name, key in _KEYS.items() if key in stored}
         if not all(_matches_default_type(value, _DEFAULTS[name]) for name, value in values.items()):
             return None
-        if not all(map(_is_number, values.get("losses", ()))):
+        if not all(map(_is_number, [*values.get("losses", ()), *values.get("compression", ())])):
             return None
         folders = (f for name in ("holds", "trains", "alone") for f in values.get(name, ()))
         if not all(isinstance(folder, str) for folder in folders):
             return None
+        if "warnings" in values:
+            values["warnings"] = [n for n in values["warnings"] if n in get_args(WarningName)]
         if not all(map(_is_pair, values.get("shares", ()))):
             return None
         for name in values.keys() & {"transfer", "upload"}:
@@ -178,6 +184,7 @@ class Point(NamedTuple):
     speed: float
     waiting: float
     share: float | None = None
+    bits: float | None = None
 
 
 def read_history(data: bytes | None) -> list[Point]:
@@ -185,10 +192,13 @@ def read_history(data: bytes | None) -> list[Point]:
     rows = _parse_json(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
-    points = (Point(*row) for row in rows if isinstance(row, list) and len(row) in (6, 7))
-    return [
-        p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0, share=p.share or 0)))
-    ]
+    points = (Point(*row) for row in rows if isinstance(row, list) and 6 <= len(row) <= 8)
+    return [point for point in points if _is_point(point)]
+
+
+def _is_point(point: Point) -> bool:
+    known = point._replace(loss=point.loss or 0, share=point.share or 0, bits=point.bits or 0)
+    return all(map(_is_number, known))
 
 
 class Event(NamedTuple):

@@ -108,6 +108,8 @@ class Meter:
             step=status.step,
             behind=status.behind,
             exchange=list(status.exchange),
+            compression=list(status.compression),
+            warnings=[*status.warnings][:RECENT],
             steps=status.steps,
             reached=max(heartbeat.reached, reached),
             round=status.round,
@@ -216,6 +218,7 @@ class History:
             speed=_four_digits(speed),
             waiting=round(waiting, 3),
             share=heartbeat.share,
+            bits=heartbeat.exchange[0] if heartbeat.exchange else None,
         )
         self.points.append(point)
         self._last = heartbeat

@@ -13,15 +13,15 @@ from thinwire.coordination.machine.trial import TrialResult
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.local_steps.simulate.plan import USUAL_STEPS, Job
 from thinwire.local_steps.simulate.plan_auto import link_to_store
-from thinwire.sync.costs.choice import (
+from thinwire.sync.costs.estimates import (
     DEFAULT_MIN_BITS,
     LOCAL,
-    SAFE_BITS,
     StepCosts,
     best_bits,
     expected_overlap,
     expected_wait,
 )
+from thinwire.sync.gradients.widths import SAFE_BITS
 
 LINKS = {
     "Wi-Fi": Link(100e6, 0.002),

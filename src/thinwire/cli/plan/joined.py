@@ -29,7 +29,7 @@ from thinwire.local_steps.join_protocol.model.provider import CHECKPOINT_INTERVA
 from thinwire.local_steps.runtime.pacer import round_seconds
 from thinwire.local_steps.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.local_steps.simulate.plan_auto import joined_forecast, link_to_store
-from thinwire.sync.costs.choice import (
+from thinwire.sync.costs.estimates import (
     DEFAULT_MIN_BITS,
     LOCAL,
     StepCosts,
@@ -43,6 +43,7 @@ from thinwire.sync.costs.choice import (
 from thinwire.sync.gradients import widths
 
 WIDTH = 78
+IF_TOLERATED = "Without --min-bits, the run takes so few bits only while they cost the loss little"
 BUCKET = "s3://team/run"
 STATE_BYTES = 12
 """Bytes per parameter for the weight and Adam's state, in float32."""
@@ -182,8 +183,8 @@ def _step_costs(job: Job, min_bits: float | None) -> StepCosts:
     overlap = expected_overlap(job.step, entries)
     factoring = factoring_seconds(entries, device)
     of_round = round_seconds(entries, device)
-    min_bits = min_bits or DEFAULT_MIN_BITS
-    return StepCosts(job.step, wait, entries, of_round, overlap, factoring, min_bits)
+    costs = StepCosts(job.step, wait, entries, of_round, overlap, factoring)
+    return costs._replace(min_bits=min_bits or DEFAULT_MIN_BITS, is_asked=bool(min_bits))
 
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
@@ -304,7 +305,7 @@ def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str,
     hourly = format_size(plan.busiest_link * 3600 / plan.seconds)
     compression = ", without the time of compression"
     if widths.is_low_rank(plan.bits):
-        compression = f", with an estimate for their compression. {widths.LOW_RANK_COST}"
+        compression = f", with an estimate for their compression. {IF_TOLERATED}"
     traffic = f"Each link carries {hourly} an hour each way"
     return {
         "forecast": verdict,

@@ -13,13 +13,14 @@ from thinwire.base.text import for_html
 from thinwire.base.units import format_size
 from thinwire.cli.join.heartbeat import Event, Heartbeat, Point
 from thinwire.cli.overview import Overview
-from thinwire.cli.report.figures import Panel, style, svg
+from thinwire.cli.report.figures import INK, Panel, style, svg
 from thinwire.cli.report.page import document, notes_box, swatch
 
 Histories = Mapping[int, Sequence[Point]]
 Events = Mapping[int, Sequence[Event]]
 SMOOTHING = 0.03
 """A loss is averaged with this share of its machine's points on each side."""
+BITS = "Bits per gradient element"
 SHARES = "Share of a step's samples"
 MEASURES: dict[str, Callable[[Point], float | None]] = {
     SHARES: lambda point: point.share,
@@ -70,7 +71,7 @@ def panels(histories: Histories, events: Events) -> list[Panel]:
 
         return draw
 
-    return [_loss_panel(histories)] + [
+    return [_loss_panel(histories), *_bits_panel(histories)] + [
         Panel(title, f"{title} of each machine over time.", drawn(title, measure))
         for title, measure in MEASURES.items()
         if any(measure(point) is not None for points in histories.values() for point in points)
@@ -98,6 +99,21 @@ def _loss_panel(histories: Histories) -> Panel:
         axes.grid(True)
 
     return Panel("Loss", "The smoothed loss of each machine against its step.", draw)
+
+
+def _bits_panel(histories: Histories) -> list[Panel]:
+    """Returns the widths against the step, like the loss; nothing without synchronous steps."""
+    bits = {p.step: p.bits for points in histories.values() for p in points if p.bits}
+    steps = sorted(bits)
+
+    def draw(axes: Any) -> None:
+        axes.plot(steps, [bits[step] for step in steps], color=INK, drawstyle="steps-post")
+        axes.set_ylim(0, 1.1 * max(bits.values()))
+        axes.set_title(BITS)
+        axes.set_xlabel("step")
+        axes.grid(True)
+
+    return [Panel(BITS, f"{BITS} against the step.", draw)] if bits else []
 
 
 def _smoothed(values: Sequence[float], reach: int) -> Iterator[float]:

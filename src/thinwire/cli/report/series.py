@@ -38,8 +38,17 @@ NO_METRIC = {
     *AXES, *NORMS, "t", "event", "method", "round", "rounds", "tokens", "setup", "ddp_link",
 }  # fmt: skip
 PERCENT = ("accuracy", "test_error", "top1", "top5", "error")
-FIRST = ("test_error", "accuracy", "top1", "bits_per_byte", "loss")
+FIRST = (
+    "test_error",
+    "accuracy",
+    "top1",
+    "bits_per_byte",
+    "loss",
+    "training_loss",
+    "gradient_bits",
+)
 """The metrics that readers care about most, which are shown first."""
+MAX_NOTE = 600
 NAMED = 3
 """The maximum number of runs that a note lists by name. Further runs are only counted."""
 
@@ -245,6 +254,9 @@ def troubles(tasks: Tasks) -> Iterator[str]:
     if failed:
         yield f"Failed: {_listed(failed, '')}."
     yield from _unequal(series)
+    for run in runs:
+        for note in dict.fromkeys(run.notes):
+            yield f"{run.file.name}: {one_line(note, MAX_NOTE)}"
     own = [(run, None) for run in runs if _of_one_worker(run)]
     if own:
         yield (

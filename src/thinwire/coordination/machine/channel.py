@@ -28,7 +28,7 @@ from __future__ import annotations
 import json
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -137,6 +137,45 @@ class ExchangeStatus(NamedTuple):
         )
 
 
+class CompressionStatus(NamedTuple):
+    """What compression has done to a training with synchronous steps.
+
+    Args:
+        steps: the number of steps at each width, the widest first.
+        cost: the estimated share of the loss that compression has cost; None if it is unknown.
+    """
+
+    steps: Mapping[float, int]
+    cost: float | None = None
+
+    def numbers(self) -> list[float]:
+        """Returns the flat list that `of` parses; it is empty before the first step."""
+        pairs = [number for pair in self.steps.items() for number in pair]
+        return [-1.0 if self.cost is None else round(self.cost, 5), *pairs] if pairs else []
+
+    @staticmethod
+    def of(numbers: Sequence[float]) -> CompressionStatus:
+        """Parses the result of `numbers`."""
+        steps = dict(zip(numbers[1::2], map(int, numbers[2::2]), strict=False))
+        return CompressionStatus(steps, numbers[0] if numbers and numbers[0] >= 0 else None)
+
+    def __str__(self) -> str:
+        """Describes the widths and their cost.
+
+        Example:
+            >>> print(CompressionStatus({4: 12, 1: 1200}, 0.0031))
+            12 steps at 4 bits, 1,200 at 1 bit; estimated cost: 0.3% of the loss
+        """
+        widths = ", ".join(
+            f"{steps:,}{' steps' * (index == 0)} at {bits:g} bit{'s' * (bits != 1)}"
+            for index, (bits, steps) in enumerate(self.steps.items())
+        )
+        if self.cost is None:
+            return f"{widths}; their cost could not be measured"
+        share = f"{self.cost:.1%}" if self.cost >= 0.001 else "under 0.1%"
+        return f"{widths}; estimated cost: {share} of the loss"
+
+
 class Peer(NamedTuple):
     """The parts of another machine's heartbeat that the rounds need.
 
@@ -240,6 +279,8 @@ class Status:
         share: the fraction of each step that this machine computes; -1 unless steps are split.
         behind: the number of steps by which the run is ahead of the script.
         exchange: an `ExchangeStatus`; empty unless the script takes synchronous steps with others.
+        compression: the numbers of a `CompressionStatus`; empty before any synchronous step.
+        warnings: the text of each warning that the script has logged, by name.
         process: the ID of the process that reports.
     """
 
@@ -270,6 +311,8 @@ class Status:
     share: float = -1.0
     behind: int = 0
     exchange: Sequence[float] = ()
+    compression: Sequence[float] = ()
+    warnings: Mapping[str, str] = field(default_factory=dict)
     process: int = 0
 
 

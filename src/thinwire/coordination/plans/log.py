@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.cut import Cut
-from thinwire.coordination.plans.plan import FEWER, Plan
+from thinwire.coordination.plans.plan import FEWER, TRIAL, Plan
 from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
 
 
@@ -19,6 +19,9 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
     if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
     active_machines = plan.active_machines
+    if plan.how == TRIAL:
+        LOG.info("timing a few steps that only machines %s compute", active_machines)
+        return
     ratio = ":".join(str(plan.shares[member]) for member in plan.members)
     division = "split each step" if plan.splits_steps else "take steps"
     joined = sorted({*plan.members} - {*before.members})
@@ -30,6 +33,8 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
         if len(active_machines) == 1:
             result = f"machine {active_machines[0]} takes whole steps"
         LOG.info("%s, so %s", " and ".join(events), result)
+    elif before.how == TRIAL:
+        LOG.info("those steps were no faster, so all machines train on")
     elif plan.shares != before.shares:
         source = "given" if plan.how == "typed" else plan.how or "assumed"
         LOG.info(

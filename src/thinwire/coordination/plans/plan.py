@@ -11,6 +11,8 @@ KEPT_PLANS = 4
 """The number of plans in a manifest, since a loader may still be reading under an older plan."""
 FEWER = "fewer"
 """The `how` of a plan that leaves out machines, since the run is faster without them."""
+TRIAL = "trial"
+"""The `how` of a plan that leaves out machines for a few steps, to time the others without them."""
 
 
 class Slot(NamedTuple):
@@ -45,7 +47,7 @@ class Plan(NamedTuple):
             number of steps that each machine takes in the same time.
         members: the machines that the plan has considered; a slow member may have no share.
         how: the source of the speeds, such as "measured" or "typed"; "alone" for a machine that
-            knows of no others; `FEWER`; or "".
+            knows of no others; `FEWER`; `TRIAL`; or "".
         epoch, at: where the plan begins: a `Slot`, or for the unit "batch" a position in the units
             of `group_size`.
         number: the plan's index among the run's plans.

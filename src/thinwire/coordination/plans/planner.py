@@ -146,7 +146,11 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
 
 
 def only_among(
-    machines: Collection[int], before: Assignment, reports: Reports, work: Workload
+    machines: Collection[int],
+    before: Assignment,
+    reports: Reports,
+    work: Workload,
+    how: str = FEWER,
 ) -> Assignment | None:
     """Returns an assignment in which only these machines split the steps.
 
@@ -160,8 +164,22 @@ def only_among(
     if not unread:
         return None
     speeds = _speeds_of_members(plan, {machine: reports[machine] for machine in machines})
-    next_plan = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=FEWER)
+    next_plan = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=how)
     plans = (*before.plans, next_plan)
+    return Assignment(plans, _awaited(plans, (), reports))
+
+
+def after_trial(before: Assignment, reports: Reports, work: Workload) -> Assignment:
+    """Returns an assignment in which all machines have shares again, if one can begin yet."""
+    unread = max(tuple(report.unread) for report in reports.values())
+    if not unread:
+        return before
+    earlier = before.plans[-2]
+    if earlier.active_machines != [*reports]:
+        speeds = [float(machine in reports) for machine in range(len(earlier.shares))]
+        earlier = earlier._replace(shares=shares_for(speeds, work.cut), how="")
+    next_plan = beginning_at(before.newest, earlier.shares, unread, work)
+    plans = (*before.plans, next_plan._replace(members=tuple(reports), how=earlier.how))
     return Assignment(plans, _awaited(plans, (), reports))
 
 

@@ -31,6 +31,8 @@ MAX_RETRY = 3600.0
 """A standby machine is tried again after `FIRST_RETRY` seconds, doubling up to `MAX_RETRY`."""
 RETRY_SHARE = 0.05
 """The fraction of the other machines' time that retries of a standby machine may cost."""
+TRIAL_SHARE = 0.005
+"""The fraction of a run's time that the trials of one width, or of fewer machines, may cost."""
 
 
 class Subset(NamedTuple):
@@ -76,30 +78,32 @@ class Slowdown(NamedTuple):
         """Returns the machines that should keep training: a subset, or just the fastest machine."""
         estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(reports)[:1])]
         for machines, overhead in subsets:
-            computing = _computing_seconds([reports[machine] for machine in machines])
+            computing = max(computing_seconds([reports[machine] for machine in machines]))
             estimates.append((computing + overhead, [*machines]))
         return sorted(min(estimates)[1])
 
-    def warn(self, reports: Reports, outcome: str) -> None:
-        """Logs the slowdown, its likely cause, a remedy, and the action that the run takes."""
+    def warn(self, machines: int, cause: str, outcome: str, fewer: int = 1) -> None:
+        """Logs that some machines are slower than `fewer`, why, and what the run does about it."""
+        log_warning(
+            "slow-rounds",
+            "%d machines are slower than %s for this job (%.2fx): a step takes %s instead of %s. "
+            "%s. %s",
+            machines, "one" if fewer == 1 else fewer, self.alone / self.period,
+            format_seconds(self.period), format_seconds(self.alone), cause, outcome,
+        )  # fmt: skip
+
+    def likely_cause(self, reports: Reports) -> str:
+        """Returns the likely cause of the slowdown, and a remedy."""
         computing = max(report.seconds for report in reports.values())
         if computing > (1 + 1 / len(reports)) / 2 * self.alone:
-            cause = (
+            return (
                 f"A machine needs {format_seconds(computing)} just for its share. Try a larger "
                 "batch"
             )
-        else:
-            cause = (
-                f"The exchange adds {format_seconds(self.period - computing)}. Try a larger batch "
-                "or a faster link"
-            )
-        log_warning(
-            "slow-rounds",
-            "%d machines are slower than one for this job (%.2fx): a step takes %s instead of %s. "
-            "%s. %s",
-            len(reports), self.alone / self.period, format_seconds(self.period),
-            format_seconds(self.alone), cause, outcome,
-        )  # fmt: skip
+        return (
+            f"The exchange adds {format_seconds(self.period - computing)}. Try a larger batch or "
+            "a faster link"
+        )
 
 
 def fastest_first(reports: Reports) -> list[int]:
@@ -134,8 +138,8 @@ def _listed(machines: Collection[int]) -> str:
     return ", ".join(map(str, sorted(machines)))
 
 
-def _computing_seconds(steps: Sequence[StepReport]) -> float:
-    """Estimates the compute time of a step if only these machines share it.
+def computing_seconds(steps: Sequence[StepReport]) -> list[float]:
+    """Estimates each machine's compute time if only these machines share a step.
 
     Each machine's time is interpolated between its current share and a whole step.
     """
@@ -145,4 +149,4 @@ def _computing_seconds(steps: Sequence[StepReport]) -> float:
         added = step.fraction / min(1.0, covered) - step.fraction
         per_fraction = (step.whole - step.seconds) / (1 - step.fraction) if added else 0.0
         seconds.append(step.seconds + added * max(0.0, per_fraction))
-    return max(seconds)
+    return seconds

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from statistics import fmean, median
+from statistics import fmean, median, pstdev
 from typing import Any, NamedTuple
 
 import torch
@@ -35,6 +35,10 @@ MIN_SECONDS = 1e-6
 STALE_SECONDS = 1.0
 """The seconds after which the usual step time, which is the baseline for pauses, is recomputed."""
 KEPT_SOLO_STEPS = 5
+MAX_DRIFT = 1.2
+MAX_SPREAD = 0.15
+"""A few whole steps stand for later ones only while the time of a part stays within `MAX_DRIFT` of
+what it was then, and its standard deviation is at most `MAX_SPREAD` of it."""
 
 
 class TimedStep(NamedTuple):
@@ -49,7 +53,9 @@ class TimedStep(NamedTuple):
         seconds: the duration of the step.
         in_micro_batches: the seconds spent in micro-batches, if the step accumulates gradients.
         own, own_in_micro_batches: the seconds of thinwire's own work within `seconds` and within
-            `in_micro_batches`.
+            `in_micro_batches`. They are 0 on a GPU, which keeps computing during that work.
+        exchange: with synchronous steps, the index of the exchange that precedes the step.
+        waited: the seconds of that exchange, and of the gaps that `seconds` leaves out.
     """
 
     fraction: float
@@ -61,6 +67,8 @@ class TimedStep(NamedTuple):
     in_micro_batches: float = 0.0
     own: float = 0.0
     own_in_micro_batches: float = 0.0
+    exchange: int = -1
+    waited: float = 0.0
 
 
 class StepTimes:
@@ -168,6 +176,18 @@ class StepTimes:
         is_timed_alone = bool(self.alone) and self._was_alone_exclusive
         return is_timed_alone and not self.steps[-1].in_micro_batches
 
+    @property
+    def is_whole_current(self) -> bool:
+        """Whether `whole` is a measurement of the present work. There must be timed steps."""
+        usual = self._summarized().usual
+        if usual.in_micro_batches or usual.fraction >= NEARLY_WHOLE:
+            return True
+        rate = self._rate()
+        first_rate = self._first_rate or rate
+        has_drifted = max(rate / first_rate, first_rate / rate) > MAX_DRIFT
+        spread = pstdev(map(_scaled_seconds, _typical(self.steps))) / rate
+        return bool(self.alone) and not has_drifted and spread <= MAX_SPREAD
+
     def seconds_alone(self) -> float:
         """Returns the script's seconds per step in its last whole steps; 0 if there are too few."""
         if not self._has_only_whole_steps():
@@ -245,6 +265,7 @@ class _Marked(NamedTuple):
     """A step whose events a GPU may not have reached yet."""
 
     step: TimedStep
+    previous_end: Any
     waited: float
     gaps: list[Any]
     marks: list[Any]
@@ -262,6 +283,7 @@ class StepTimer:
         self._marks: list[Any] = []
         self._own_times: list[float] = []  # The `OWN_TIME` total at each mark.
         self._waited = 0.0
+        self._previous_end: Any = None
         # The start and the end of each exchange during the step.
         self._gaps: list[Any] = []
         self._queued: deque[_Marked] = deque(maxlen=KEPT_STEPS)
@@ -293,13 +315,17 @@ class StepTimer:
         if self._marks:
             marks = [*self._marks, self._now()]
             own_times = [*self._own_times, OWN_TIME.total()]
-            self._queued.append(_Marked(step, self._waited, self._gaps, marks, own_times))
+            previous_end = marks[0] if self._previous_end is None else self._previous_end
+            self._queued.append(
+                _Marked(step, previous_end, self._waited, self._gaps, marks, own_times)
+            )
+            self._previous_end = marks[-1]
             self._marks = []
         while self._queued and (not self._has_events or self._queued[0].marks[-1].query()):
             self._take(self._timed(self._queued.popleft()))
 
     def _timed(self, marked: _Marked) -> TimedStep:
-        step, waited, gaps, (start, *passes, end), own_times = marked
+        step, previous_end, waited, gaps, (start, *passes, end), own_times = marked
         inner = own_inner = 0.0
         if passes:
             inner = max(0.0, self._between(passes[0], passes[-1]) - waited)
@@ -312,14 +338,13 @@ class StepTimer:
             in_micro_batches=inner,
             own=self._overhead_seconds(own_times[-1] - own_times[0] - waited, seconds),
             own_in_micro_batches=own_inner,
+            waited=self._between(previous_end, start) + waited,
         )
 
     def _overhead_seconds(self, own_seconds: float, seconds: float) -> float:
         """Returns how much of `seconds` is due to `own_seconds` of thinwire's work on the host."""
-        # A GPU keeps computing during that work, so there the work may have cost no time.
-        return max(
-            0.0, min(own_seconds, seconds / 2 if self._has_events else seconds - MIN_SECONDS)
-        )
+        # The host runs ahead of a GPU, and mostly waits for the script's kernels in that time.
+        return 0.0 if self._has_events else max(0.0, min(own_seconds, seconds - MIN_SECONDS))
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()

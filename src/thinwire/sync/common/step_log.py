@@ -11,8 +11,8 @@ from thinwire.base.ending import ending_error
 from thinwire.base.log import LOG
 from thinwire.base.platforms import native
 from thinwire.base.system import REAL
-from thinwire.base.warning import log_warning
-from thinwire.coordination.machine.channel import Status
+from thinwire.base.warning import LOGGED, log_warning
+from thinwire.coordination.machine.channel import CompressionStatus, Status
 from thinwire.errors import ConfigError
 from thinwire.runs.command import GAP
 from thinwire.runs.log import RunLog
@@ -44,6 +44,9 @@ class StepLog:
         self._start_time = REAL.monotonic()
         self._latest = _Totals()
         self._last_point = _Totals()
+        self._status = Status()
+        self._gradient_bits: float | None = None
+        self._written_warnings: set[str] = set()
 
     def step_ends(self, step: LoggedStep, status: Status) -> None:
         """Writes a step. If the file fails, it warns once, and training goes on."""
@@ -54,6 +57,8 @@ class StepLog:
         self._latest = _Totals(
             status.step, seconds, status.waited, status.loss_sum, status.losses, link
         )
+        self._status = status
+        self._gradient_bits = step.gradient_bits
         try:
             log = self._log = self._log or self._open(status.step - 1)
             log.write("step", step=status.step, **step._asdict())
@@ -71,6 +76,10 @@ class StepLog:
             with suppress(OSError):  # A report then calls the run unfinished.
                 if self._latest != self._last_point:
                     self._write_point(self._log)
+                self._write_warnings(self._log)
+                if self._status.compression:
+                    text = str(CompressionStatus.of(self._status.compression))
+                    self._log.write("note", text=f"compression: {text}")
                 self._log.__exit__(None, ending_error(), None)
         self._is_closed = True
 
@@ -90,13 +99,22 @@ class StepLog:
             method="synchronous steps", parameters=self._parameters, from_step=step or None,
         )  # fmt: skip
 
+    def _write_warnings(self, log: RunLog) -> None:
+        for name in [name for name in LOGGED if name not in self._written_warnings]:
+            self._written_warnings.add(name)
+            log.write("note", text=f"warning: {LOGGED[name]} [{name}]")
+
     def _write_point(self, log: RunLog) -> None:
         previous = self._last_point
         latest = self._last_point = self._latest
         waiting = (latest.waited - previous.waited) / ((latest.seconds - previous.seconds) or 1.0)
-        metrics = {"percent_of_time_waiting": round(100 * min(1.0, waiting), 1)}
+        metrics = {}
         if losses := latest.losses - previous.losses:
             metrics["training_loss"] = (latest.loss_sum - previous.loss_sum) / losses
+        if self._gradient_bits:
+            metrics["gradient_bits"] = self._gradient_bits
+        metrics["percent_of_time_waiting"] = round(100 * min(1.0, waiting), 1)
+        self._write_warnings(log)
         seconds = round(latest.seconds, 3)
         log.write(
             "evaluation", step=latest.step, seconds=seconds, busiest_link=latest.link, **metrics

@@ -29,10 +29,11 @@ from thinwire.coordination.plans.timer import StepTimes
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
+from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.connect.variables import Numbers, VariableWatch
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.choice import StepCosts, factoring_seconds
+from thinwire.sync.costs.estimates import StepCosts, factoring_seconds
 from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
@@ -87,6 +88,7 @@ class LoopReplica:
         variables: watches the script's own variables.
         variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
+        why_intolerant: see `TrainingEstimates`; None before the first step.
         times: the durations of the latest steps.
         means: the gradient means, numbered 0 for all optimizers together, or else 1 + an
             optimizer's index.
@@ -104,6 +106,7 @@ class LoopReplica:
         self.variables = VariableWatch()
         self.variables_of_run: Numbers = {}
         self.joined_at = 0
+        self.why_intolerant: str | None = None
         self.times = StepTimes()
         self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(
@@ -201,7 +204,14 @@ class LoopReplica:
         return StepCosts(step, Wait(), max(BLOCK, entries), factoring=factoring)
 
     def estimates(self) -> TrainingEstimates:
-        return TrainingEstimates(exchanges=max(1, self.exchanges_of_step()))
+        exchanges = max(1, self.exchanges_of_step())
+        return TrainingEstimates(exchanges=exchanges, why_intolerant=self.why_intolerant or "")
+
+    def look_at_loss(self, loss: object) -> None:
+        """Tells the kind of the job from the loss of its first step."""
+        has_class_loss = ends_in(loss, CLASS_LOSS)
+        objects = self.objects
+        self.why_intolerant = why_intolerant(objects.optimizers, objects.modules(), has_class_loss)
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())

@@ -29,7 +29,7 @@ from thinwire.base.device_number import quotient, scale_of
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
-from thinwire.base.warning import log_warning, warn_once
+from thinwire.base.warning import LOGGED, log_warning, warn_once
 from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, STOPPING, UNDECIDED
 from thinwire.coordination.machine.inputs import report_inputs
 from thinwire.coordination.machine.polled import PolledChannel
@@ -65,21 +65,16 @@ from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
 from thinwire.sync.state.repair import Occasion
 from thinwire.sync.stepper.stepper import Gradient, Reduced, Stepper, StepperOptions
-from thinwire.sync.stepper.summary import Advice
 from thinwire.transport.listener import open_place
 
-ADVICE = Advice(
-    for_other_data=(
-        "Give all machines the same data and seeds. A machine that joins later must find its batch "
-        "by the step, by run.batches(), or by an argument of connect()"
-    ),
-    # This follows the warning's sentence "A larger batch would reduce this overhead."
-    for_slow_link=(
-        "So would local steps: run a script without connect() under `thinwire run --sync updates`"
-    ),
+DATA_ADVICE = (
+    "Give all machines the same data and seeds. A machine that joins later must find its batch by "
+    "the step, by run.batches(), or by an argument of connect()"
 )
 OPTIMIZER = 0
 """The weights of all optimizers are compared together, under this number."""
+LOSS_KEY = crc32(b"loss")
+"""The key under which the metric `loss` travels."""
 FOLDER = ""
 """The training's folder in the run's store: the top level, since a command has one training."""
 STEP_GRACE = 10.0
@@ -162,7 +157,7 @@ class Session:
         )
         stepping = StepperOptions(
             device=self._objects.device,
-            advice=ADVICE,
+            data_advice=DATA_ADVICE,
             speed=options.speed,
             log=options.step_log(sum(p.numel() for p in self._objects.trained())),
             averages_statistics=self._shares_buffers,
@@ -290,6 +285,7 @@ class Session:
         steps = self._replica.position
         status = self.tracker.status
         status.taken += 1
+        status.warnings = {**LOGGED}
         status.step = steps
         status.steps = 0 if steps_left is None else steps + steps_left
         is_alone = self.manager.group is None
@@ -442,6 +438,9 @@ class Session:
         byte_counts = zip(self._traffic.on_link(), self._channel.traffic(), strict=True)
         return [script_bytes + launcher_bytes for script_bytes, launcher_bytes in byte_counts]
 
+    def carries_state(self) -> bool:
+        return self.carried.is_carried
+
     def _buffers(self) -> list[Tensor]:
         return self._objects.buffers() if self._shares_buffers else []
 
@@ -492,6 +491,8 @@ class Session:
     def optimizer_steps(self, optimizer: Optimizer) -> None:
         """Runs before an optimizer changes the weights."""
         self._agreement.optimizer_steps(optimizer)
+        if self._stepper.probe is not None:
+            self._stepper.optimizer_steps(self._objects.optimizers)
         if self._resume_points is not None:
             self._resume_points.update_begins()
 
@@ -614,6 +615,7 @@ class Session:
             ),
             data=self._checksum_of_data,
             has_stepped=len(replica.times.steps) > 1,
+            loss_key=LOSS_KEY,
         )
 
     def _exchange(

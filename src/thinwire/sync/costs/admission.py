@@ -10,17 +10,18 @@ from collections import Counter
 from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
+from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
-from thinwire.sync.costs.choice import (
-    DEFAULT_MIN_BITS,
+from thinwire.sync.costs.estimates import (
     LOCAL,
     MIN_GAIN,
     HiddenTransfer,
     StepCosts,
     best_bits,
+    why_local,
 )
-from thinwire.sync.gradients.widths import DENSE_WIDTHS
+from thinwire.sync.gradients.widths import DENSE_WIDTHS, SAFE_BITS
 from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
@@ -35,6 +36,9 @@ WEIGHT_BYTES = 4
 """The bytes per parameter that a newcomer receives with local steps: the weights."""
 STATE_BYTES = 12
 """The bytes per parameter with synchronous steps: the weights, and Adam's state."""
+STEPS_OF_TRIAL = 12
+CHEAP_TRIAL_SECONDS = 10.0
+"""A machine is simply tried if its pause and its first steps cost the run less than this."""
 NO_GAIN = (
     "with local steps the run would end no sooner than without this machine. To use them anyway, "
     "start the run with --sync updates"
@@ -48,11 +52,13 @@ class TrainingEstimates(NamedTuple):
         first_step: the seconds from the first batch to the end of its backward pass; 0 if unknown.
         steps_left: the number of remaining steps; None if the script does not show its end.
         exchanges: the number of exchanges in each step.
+        why_intolerant: why noise may harm the training; "" for a kind that bears them.
     """
 
     first_step: float = 0.0
     steps_left: int | None = None
     exchanges: int = 1
+    why_intolerant: str = ""
 
 
 def is_too_slow(probed: StepCosts) -> bool:
@@ -62,6 +68,43 @@ def is_too_slow(probed: StepCosts) -> bool:
     # a first step does not show, and a wrong guess would leave the run no faster than one machine.
     optimistic = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
     return best_bits(optimistic) == best_bits(probed) == LOCAL
+
+
+def state_seconds(costs: StepCosts) -> float:
+    """Returns the seconds for which a run pauses to send its state over the link."""
+    return STATE_BYTES * costs.entries * costs.link.per_byte
+
+
+def why_not_worth(costs: StepCosts, machines: int, pause: float, steps: float) -> str:
+    """Returns why a newcomer would cost a run more time than it saves; "" if it may not.
+
+    Args:
+        costs: the costs of a step with the newcomer, from a probe of its link.
+        machines: the number of machines with the newcomer.
+        pause: the seconds for which the run would wait for the newcomer's state.
+        steps: the number of steps for which the newcomer is likely to stay.
+
+    Example:
+        >>> costs = StepCosts(1.0, Wait(0.001, 8 / 100e6), 20_000_000)
+        >>> why_not_worth(costs, 2, pause=20, steps=1000)
+        ''
+        >>> why_not_worth(costs, 2, pause=20, steps=10)
+        'sending it the state takes 20 s, which its next 10 steps would not repay'
+    """
+    without = costs.step * machines / (machines - 1)
+    optimistic = costs._replace(link=Wait(costs.link.latency, costs.link.per_byte / PROBE_ERROR))
+    first_loss = STEPS_OF_TRIAL * max(0.0, optimistic.seconds(costs.safe_bits) - without)
+    if pause + first_loss < CHEAP_TRIAL_SECONDS:
+        return ""
+    saved = without - min(optimistic.seconds_by_width().values())
+    if saved <= 0:
+        return why_local(costs)
+    if saved * steps > pause:
+        return ""
+    return (
+        f"sending it the state takes {format_seconds(pause)}, which its next {steps:.0f} steps "
+        "would not repay"
+    )
 
 
 def relative_speed(first_step: float, leader: TrainingEstimates) -> float:
@@ -96,6 +139,12 @@ def local_steps_gain(
     return costs_without.seconds(bits) > MIN_GAIN * seconds
 
 
+def why_no_local_steps(why_intolerant: str) -> str:
+    """Returns a sentence on why the run does not turn to local steps, and how to get them."""
+    reason = f"could raise the loss, since {why_intolerant}" if why_intolerant else "may not gain"
+    return f"Local steps {reason}. To take them anyway, start the run with --sync updates"
+
+
 def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
     """Returns whether a newcomer that is `gap` steps behind can join only if the run waits.
 
@@ -119,18 +168,17 @@ def log_slow_link(machine: int, reason: str, slow_probes: int = MIN_SLOW_PROBES)
         )  # fmt: skip
 
 
-def costs_in(reports: Reports) -> StepCosts:
-    """Returns the costs of a step of these members, of which at least one has a share."""
+def costs_in(reports: Reports, floor: float = SAFE_BITS) -> StepCosts:
+    """Returns the costs of a step of members of which one has a share; see `Guard.floor`."""
     step = max(report.step.seconds for report in reports.values() if report.has_share)
     links = [report.link for report in reports.values()]
     link = LinkReport(*map(max, zip(*links, strict=True)))
     slowest = max(links, key=lambda link_report: link_report.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
-    min_bits = max(link.asked_bits or DEFAULT_MIN_BITS, link.reachable_bits)
-    return StepCosts(
-        step, wait, link.entries, link.round_seconds, overlap, link.factoring_seconds, min_bits
-    )
+    costs = StepCosts(step, wait, link.entries, link.round_seconds, overlap)
+    min_bits = max(link.asked_bits or floor, link.reachable_bits)
+    return costs._replace(min_bits=min_bits, is_asked=bool(link.asked_bits))
 
 
 def on_slowest_link(reports: Reports) -> int | None:
@@ -144,18 +192,6 @@ def on_slowest_link(reports: Reports) -> int | None:
 def reports_without(machine: int, reports: Reports) -> Reports:
     """Returns the other members' reports, as they would be without that machine's link."""
     return {m: _without(machine, report) for m, report in reports.items() if m != machine}
-
-
-def dispensable_member(reports: Reports) -> int | None:
-    """Returns the member on the slowest link, if local steps would gain nothing by keeping it."""
-    slowest = on_slowest_link(reports)
-    if slowest is None:
-        return None
-    other_reports = reports_without(slowest, reports)
-    fraction = sum(report.step.fraction for report in other_reports.values() if report.has_share)
-    costs_without = costs_in(other_reports)
-    costs_without = costs_without._replace(step=costs_without.step / min(1.0, fraction))
-    return None if local_steps_gain(costs_in(reports), costs_without) else slowest
 
 
 def _without(machine: int, report: Report) -> Report:

@@ -17,6 +17,8 @@ FIRST_SOLO_STEP_IF_VIRTUAL = 100
 """The first solo step of virtual machines. It costs about one step, so at most 1% of their time."""
 SOLO_STEP_GROWTH = 3
 """The factor by which the step number grows from one solo step to the next."""
+MIN_SOLO_STEPS = 3
+"""Fewer solo steps may have been quick by chance, and so do not count against a group."""
 SOLO_TIMEOUT_STEPS = 3
 """A machine waits for its turn for at most the duration of this many steps."""
 

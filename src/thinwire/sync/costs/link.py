@@ -1,11 +1,6 @@
 """Measures a machine's links: first by a probe to the listener, and then by its exchanges.
 
-A busy host can only lengthen a transfer. So a link is as fast as the quickest recent one, and a
-transfer whose duration the host's own delays could explain is no reason for fewer than 4 bits.
-
-A rate limiter lets a burst pass at full speed. Its link seems fast once the gradients are small,
-and the run would return to a width that is too slow. So if narrow gradients are at once much
-quicker per byte than the wider ones before them, the wider ones' speed counts for a while.
+A busy host can only lengthen a transfer, so a link is as fast as the quickest recent one.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ from thinwire.coordination.store.calls import Create, Names, Pause, Remove, Stor
 from thinwire.coordination.store.layout import numbers
 from thinwire.coordination.store.link_probe import probe_link
 from thinwire.sync.costs.admission import PROBE_ERROR
-from thinwire.sync.costs.choice import MIN_RECOVERY, SAFE_BITS, HiddenTransfer, sizes_of_probe
+from thinwire.sync.costs.estimates import HiddenTransfer, sizes_of_probe
 from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import LinkReport
 from thinwire.transport.peers.messages import Connection, Kind, Message
@@ -31,27 +26,18 @@ TURNS = "steps/probing"
 TURN_TIMEOUT = 10.0
 """The maximum seconds of a turn. Machines probe in turn, since they share the listener's link."""
 KEPT_TIMES = 5
-KEPT_SECONDS = 5.0
-"""The recent transfers number at least `KEPT_TIMES`, and cover at least `KEPT_SECONDS`."""
 MIN_TIMED_BYTES = 1 << 16
 MIN_TIMED_SECONDS = 0.1
 """A transfer below both of these limits shows how busy the hosts are, not how fast the link is."""
-BURST_SECONDS = 300.0
-"""The seconds for which a wider gradient's transfer counts. Then the run may try that width again,
-so this must be less than `MIN_SLOW_SECONDS`, after which it would turn to local steps for good."""
-WAKE_UPS_OF_MESSAGE = 2
-"""The number of times that a message may wait for a core: once on each host."""
 
 
 class TimedTransfer(NamedTuple):
-    """The timing of one exchange, which began at `time`; see `LinkReport` for the other fields."""
+    """The timing of one exchange; see `LinkReport` for the fields."""
 
     per_byte: float
-    time: float = 0.0
     overlap: HiddenTransfer = HiddenTransfer()
     slowest: int = -1
     per_byte_without: float = 0.0
-    is_host_busy: bool = False
 
 
 class LinkTimer:
@@ -78,12 +64,8 @@ class LinkTimer:
         self._is_listener = is_listener
         self._random_bytes = random_bytes
         self._connections = connections
-        self._exchanges = 0
-        # Pairs of an exchange count and a transfer, which is dropped once a later one is quicker.
-        self._quickest: deque[tuple[int, TimedTransfer]] = deque()
+        self._transfers: deque[TimedTransfer] = deque(maxlen=KEPT_TIMES)
         self._bits = 0.0
-        # The quickest transfer at an earlier, wider width, while the link may be passing bursts.
-        self._wider: TimedTransfer | None = None
 
     @property
     def promised(self) -> MeasuredLink:
@@ -93,9 +75,7 @@ class LinkTimer:
 
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
         """Returns the measured part of a report, for a step with `trips` round trips."""
-        quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
-        if self._wider is not None and self._wider.per_byte > quickest.per_byte:
-            quickest = self._wider
+        quickest = min(self._transfers, default=TimedTransfer(self.probed.up))
         other_connections = [
             connection for machine, connection in connections.items() if machine != quickest.slowest
         ]
@@ -109,13 +89,11 @@ class LinkTimer:
             latency_without=trips
             * max((connection.trip for connection in other_connections), default=0.0),
             per_byte_without=quickest.per_byte_without,
-            is_host_busy=quickest.is_host_busy,
         )
 
     def probe(self, entries: int) -> StoreCoroutine[None]:
         """Measures the link to the listener again, for a gradient with `entries` elements."""
-        self._quickest.clear()
-        self._wider = None
+        self._transfers.clear()
         if self._is_listener:
             return
         prefix = f"{PROBES}/{self._random_bytes(4).hex()}"
@@ -167,47 +145,13 @@ class LinkTimer:
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
-        # Connections wait in parallel, but the messages of one connection wait in sequence.
-        messages = len(received) / max(1, len(connections))
-        host_delay = max(
-            (connection.host_delay for connection in connections.values()), default=0.0
-        )
-        is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
         overlap = HiddenTransfer(window, share)
-        if bits != self._bits:
-            self._width_changes(bits)
-        self._add(
-            TimedTransfer(
-                per_byte, start_time, overlap, slowest, seconds_without / body_bytes, is_busy
-            )
+        if bits != self._bits:  # A rate limiter's burst makes a small gradient seem quicker.
+            self._bits = bits
+            self._transfers.clear()
+        self._transfers.append(
+            TimedTransfer(per_byte, overlap, slowest, seconds_without / body_bytes)
         )
-
-    def _width_changes(self, bits: float) -> None:
-        if bits >= min(SAFE_BITS, self._bits):
-            self._wider = None
-        elif self._wider is None and self._quickest:
-            self._wider = self._quickest[0][1]
-        if min(bits, self._bits) < SAFE_BITS:
-            self._quickest.clear()
-            self._exchanges = 0
-        self._bits = bits
-
-    def _add(self, transfer: TimedTransfer) -> None:
-        self._exchanges += 1
-        quickest = self._quickest
-        while quickest and quickest[-1][1].per_byte >= transfer.per_byte:
-            quickest.pop()
-        quickest.append((self._exchanges, transfer))
-        while (
-            quickest[0][0] <= self._exchanges - KEPT_TIMES
-            and quickest[0][1].time < transfer.time - KEPT_SECONDS
-        ):
-            quickest.popleft()
-        if (wider := self._wider) is not None:
-            is_as_slow = MIN_RECOVERY * quickest[0][1].per_byte > wider.per_byte
-            has_no_bursts = self._exchanges == KEPT_TIMES and is_as_slow
-            if has_no_bursts or transfer.time > wider.time + BURST_SECONDS:
-                self._wider = None
 
 
 def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:

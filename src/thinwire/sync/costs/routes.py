@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from thinwire.sync.costs.choice import gradients_on_link
+from thinwire.sync.costs.estimates import gradients_on_link
 
 
 class Routes(NamedTuple):

@@ -14,17 +14,15 @@ LOW_RANK_WIDTHS = (1, 0.5, 0.25)
 """At these widths matrices are sent as low-rank factors. The scales are included."""
 WIDTHS = (*DENSE_WIDTHS, *LOW_RANK_WIDTHS)
 """All widths, in descending order."""
+LADDER = (16, 8, 4, 3, 1, 0.5)
+"""The widths of a run without `--min-bits`. At 2 bits, most of the harm cannot be measured."""
+SAFE_BITS = 4
+"""The width of a training about which nothing is known."""
 FACTOR_BITS = 4
 """The number of bits per value in a low-rank body."""
 DENSE_STEPS = 4
-"""The number of initial steps that use `FACTOR_BITS` instead of a low-rank width. These steps
-initialize Adam's state."""
-LOW_RANK_COST = (
-    "Matrices are sent as low-rank factors, which can raise the final loss by a few percent, and "
-    "by far more in precise regression or with SGD at a high learning rate. A minimum of 2 bits "
-    "(--min-bits 2) rules that out"
-)
-"""The note that the log and `thinwire plan` print for a low-rank width."""
+"""The number of initial steps in which the DDP hook uses `FACTOR_BITS` instead of a low-rank
+width. These steps initialize Adam's state."""
 
 
 def is_low_rank(bits: float) -> bool:

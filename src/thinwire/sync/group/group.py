@@ -72,6 +72,8 @@ class StepGroup:
             their connections.
         notes: the number of notes that this machine has exchanged since the last exchange.
         mailbox: holds the connections and the received messages.
+        outage_seconds: how long a member's return with a new state would pause the group. An
+            outage is waited out for as long, so a wrong guess at most doubles its cost.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class StepGroup:
         self._early_reduction: Reduction | None = None
         self.routes: Routes | None = None
         self.notes = 0
+        self.outage_seconds = 0.0
         self._next_note = Tag(Kind.NOTE, view.exchange)
         self.mailbox = Mailbox(machine, network, view.exchange, self._wake)
         self._adopt(view)
@@ -343,9 +346,10 @@ class StepGroup:
             self._old_listener_connections = list(connections.values())
         late = self._quorum.late()
         time = self._system.monotonic()
+        patience = max(QUIET_SECONDS, self.outage_seconds)
         for machine, connection in connections.items():
             is_suspect = machine in late or connection in self._old_listener_connections
-            if is_suspect and time - connection.heard_at > QUIET_SECONDS:
+            if is_suspect and time - connection.heard_at > patience:
                 connection.close()
 
     def _connected(self) -> set[int]:

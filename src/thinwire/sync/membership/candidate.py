@@ -30,9 +30,9 @@ from thinwire.coordination.store.calls import Create, Names, Pause, Remove, Stor
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
 from thinwire.sync.costs import admission
-from thinwire.sync.costs.choice import Choice
 from thinwire.sync.group.quorum import MAX_POLL, mark_as_left
 from thinwire.sync.group.view import View
+from thinwire.sync.harm.guard import Guard
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
     OFFERS,
@@ -368,7 +368,8 @@ class Candidate:
             member.lineage = Lineage(offer.lineage)
         member.assignment = member.assignment.with_stored(offer.plans, offer.planner)
         if offer.view:
-            member.choice = Choice(*offer.choice)
+            member.bits = offer.bits
+            member.guard = Guard(*offer.guard)
         self.freshness = Freshness.CURRENT if offer.view else Freshness.RECEIVED
         yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
         return CatchUp(offer.steps, state)

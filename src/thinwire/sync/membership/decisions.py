@@ -57,6 +57,8 @@ class ExchangeDecisions:
         for header in frames.headers.values():
             if header.report or header.check or header.orders or header.is_newcomer:
                 return False
+        if frames.readings or frames.layout != self._member.guard.layout:
+            return False
         if frames.missed_steps() or self._member.fallback is not None:
             return False
         self._repairs.exchange_ends(None, has_newcomers=False)
@@ -76,6 +78,8 @@ class ExchangeDecisions:
         frames = exchanged.frames
         headers = frames.headers
         too_slow: set[int] = set()
+        if not frames.is_void:
+            self._reviewer.watch_harm(group, exchanged)
         if frames.reports:
             too_slow = self._reviewer.review(group, exchanged, measurements.workload())
         elif any(header.report for header in headers.values()):

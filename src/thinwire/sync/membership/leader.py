@@ -18,11 +18,11 @@ from thinwire.base.log import LOG
 from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import HALTED
+from thinwire.coordination.plans.slowdown import RETRY_SHARE
 from thinwire.coordination.store.calls import Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
-from thinwire.sync.costs.choice import (
+from thinwire.sync.costs.estimates import (
     DEFAULT_MIN_BITS,
-    Choice,
     StepCosts,
     best_bits,
     expected_wait,
@@ -84,6 +84,8 @@ class Leader:
         self._has_served_export = False
         # The steps by which each newcomer was behind when it last asked.
         self._gaps: dict[int, int] = {}
+        # The step at which each incarnation of a machine was last admitted.
+        self._admitted_at: dict[tuple[int, int], int] = {}
         self._waits = WaitLog()
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
@@ -176,7 +178,10 @@ class Leader:
             if want.has_local_steps == (self._setup.local_steps == "impossible"):
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
             elif mismatch := self._replica.mismatch(want.signature, want.machine):
-                if not (refusal := (yield from self._why_not_local(mismatch))):
+                refusal = yield from self._why_not_local(mismatch)
+                if not refusal and (why_intolerant := self._member.why_intolerant()):
+                    refusal = f"{mismatch}. {admission.why_no_local_steps(why_intolerant)}"
+                if not refusal:
                     yield from declare_local(mismatch)
                     return mismatch
                 yield from self._refuse(name, wants.pop(name), refusal)
@@ -190,7 +195,7 @@ class Leader:
             return ""
         while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
             reason = why_local(costs)
-            if (yield from self._why_not_local(reason)):
+            if self._member.why_intolerant() or (yield from self._why_not_local(reason)):
                 break
             if not (why_later := self._reason_to_stand_by([*wants.values()], costs)):
                 yield from declare_local(reason)
@@ -199,9 +204,32 @@ class Leader:
             want = wants.pop(name)
             yield from self._turn_away(name, want, Offer({}, why_later=why_later))
             admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
+        for name, want in list(wants.items()):
+            if why_later := self._why_not_worth(want):
+                yield from self._turn_away(name, wants.pop(name), Offer({}, why_later=why_later))
+                admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
         if wants:
             yield from self._admit(wants)
         return ""
+
+    def _why_not_worth(self, want: Want) -> str:
+        """Returns why a machine would cost the run more time than it saves; "" if it may not."""
+        member = self._member
+        if self._setup.keeps_machines or want.has_state:
+            return ""
+        costs = self._costs_with([want])
+        position = self._replica.position
+        pause = admission.state_seconds(costs) if member.has_trained else 0.0
+        steps: float = self._replica.estimates().steps_left or math.inf
+        admitted_at = self._admitted_at.get((want.machine, want.incarnation))
+        absence = (position - want.trained) * costs.step
+        # A machine that has dropped out is expected to stay as long again, until a try is cheap.
+        if admitted_at is not None and pause > RETRY_SHARE * absence:
+            steps = min(steps, max(0, want.trained - admitted_at))
+        reason = admission.why_not_worth(costs, member.machines + 1, pause, steps)
+        if reason == why_local(costs) and self._setup.local_steps == "allowed":
+            return f"{reason}. {admission.why_no_local_steps(member.why_intolerant())}"
+        return reason
 
     def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
         machines = len(wants) + self._member.machines
@@ -209,8 +237,10 @@ class Leader:
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
         costs = self._replica.costs(machines)
         asked_bits = [self._setup.min_bits, *(want.min_bits for want in wants)]
-        min_bits = max(asked_bits) or DEFAULT_MIN_BITS
-        return costs._replace(link=expected_wait(slowest, machines), min_bits=min_bits)
+        guard = self._member.guard
+        min_bits = max(asked_bits) or (guard.floor if guard.readings else DEFAULT_MIN_BITS)
+        link = expected_wait(slowest, machines)
+        return costs._replace(link=link, min_bits=min_bits, is_asked=any(asked_bits))
 
     def _why_not_local(self, reason: str) -> StoreCoroutine[str]:
         if self._setup.local_steps == "impossible":
@@ -294,8 +324,9 @@ class Leader:
         if admitted:
             group = member.group or (yield from self._found_group(costs))
             yield from group.admit(sorted({(w.machine, w.incarnation) for w in admitted.values()}))
-            offer = offer._replace(view=group.view, choice=member.choice or ())
+            offer = offer._replace(view=group.view, bits=member.bits, guard=member.guard)
             for name, want in admitted.items():
+                self._admitted_at[want.machine, want.incarnation] = replica.position
                 if not (yield from self._offer(name, want, offer, paths.get(name, ""))):
                     streamed.discard(name)
                     yield from mark_as_left(group.view, want.machine)
@@ -330,12 +361,12 @@ class Leader:
         if not (yield from read_presences()):
             old_groups = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
             yield Remove(tuple(f"steps/{name}/" for name in old_groups))
-        bits = best_bits(costs, may_be_local=False)
-        # A probe is short, so a large gradient gets more bits only after steps have timed the link.
-        if costs.entries > SMALL_GRADIENT:
-            bits = min(bits, costs.safe_bits)
         # A machine that has been in a group before keeps the bits that real steps have chosen.
-        member.choice = member.choice.afresh() if member.choice else Choice(bits)
+        if not member.guard.layout:
+            member.bits = costs.safe_bits
+            if costs.entries <= SMALL_GRADIENT:
+                member.bits = max(member.bits, best_bits(costs, may_be_local=False))
+        member.guard = member.guard.restarted(0)
         name = self._setup.driver.system.random_bytes(4).hex()
         view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])
         group = yield from member.enter(view)

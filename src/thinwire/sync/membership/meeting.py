@@ -38,7 +38,7 @@ WANTS = "steps/wants"
 OFFERS = "steps/offers"
 LOCAL_STEPS = "steps/local"
 INSISTING = "steps/insisting"
-PROTOCOL = b"8"
+PROTOCOL = b"9"
 """The content of a bid. Raise it when members of two releases would not understand each other."""
 WITHDRAWN = b"withdrawn"
 STREAMED = "streamed"
@@ -195,7 +195,7 @@ class Offer(NamedTuple):
         leader: the leader's machine number.
         view: the `View` in which the machine takes part; empty if its script is too far behind,
             and must ask again.
-        choice: the group's `Choice`.
+        bits, guard: the group's width, and its `Guard`.
         why_refused: the reason why the machine cannot be given the state; otherwise "".
         why_later: the reason why the machine must stand by and ask again; otherwise "".
         lineage: the branches of the state's `Lineage`.
@@ -209,7 +209,8 @@ class Offer(NamedTuple):
     planner: Sequence[Any] = ()
     leader: int = 0
     view: Sequence[Any] = ()
-    choice: Sequence[Any] = ()
+    bits: float = 0.0
+    guard: Sequence[Any] = ()
     why_refused: str = ""
     why_later: str = ""
     lineage: Sequence[Any] = ()

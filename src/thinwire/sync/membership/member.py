@@ -21,11 +21,13 @@ from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError, FrameError
-from thinwire.sync.costs.choice import Choice, StepCosts
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.costs.link import LinkTimer
+from thinwire.sync.gradients.widths import SAFE_BITS, format_width
 from thinwire.sync.group.group import QUIET_SECONDS, StepGroup
 from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
+from thinwire.sync.harm.guard import Guard
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, can_answer, declare_local
 from thinwire.sync.state.replica import Replica
@@ -47,7 +49,7 @@ class Setup:
         local_steps: whether the run may switch to local steps: "allowed", "forbidden" by the user,
             or "impossible" for this caller.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
-        min_bits: the fewest bits per gradient element that the user allows; 0 for the default.
+        min_bits: the fewest bits per gradient element that the user allows; 0 to measure that.
         kept_states: accesses the states that this machine has stored on its own disk in an earlier
             start, as a deputy or at an interrupt; None if there are none.
     """
@@ -75,7 +77,8 @@ class Member:
     Attributes:
         group: the machine's group; None while it trains alone.
         assignment: each machine's share of the work.
-        choice: the chosen bit width; None before the machine's first group.
+        bits: the width of the group's next exchange.
+        guard: the evidence about the harm of compression.
         costs: the costs of a step, as of the last review.
         fallback: the decision to take local steps, if any. Once it is set, it never changes.
         expected: the machines to wait for before the next step.
@@ -93,7 +96,8 @@ class Member:
         self.machine = identity.machine
         self.group: StepGroup | None = None
         self.assignment = Assignment.of(plans)
-        self.choice: Choice | None = None
+        self.bits: float = SAFE_BITS
+        self.guard = Guard()
         self.costs = StepCosts(0.0, Wait(), 1)
         self.fallback: Fallback | None = None
         self.expected = set(plans[-1].active_machines) - {identity.machine}
@@ -119,6 +123,22 @@ class Member:
     def machines(self) -> int:
         """The number of machines that train together."""
         return len(self.group.members) if self.group else 1
+
+    def why_intolerant(self) -> str:
+        """Returns why local steps may harm the training; "" given evidence that they do not."""
+        return "" if self.guard.trusts_low_rank else self.setup.replica.estimates().why_intolerant
+
+    def advice_for_slow_link(self) -> str:
+        """Returns what the user can do if the link slows the steps down."""
+        advice = "Try a larger batch or a faster link"
+        if self.setup.local_steps == "impossible":
+            advice += ", or local steps: a script without connect() and with --sync updates"
+        if self.guard.asked_bits or self.guard.floor < 1:
+            return advice
+        return (
+            f"{advice}. Fewer than {format_width(self.guard.floor)} could raise this job's loss, "
+            "so they need --min-bits"
+        )
 
     def read_bids(self, is_current: bool = True) -> StoreCoroutine[dict[int, Bid]]:
         """Returns the bids of the machines with which this machine can take synchronous steps.

@@ -2,7 +2,12 @@
 
 A *review* is an exchange in which each member's frame (the metadata beside its gradient) carries a
 `Report` of its step and link timings. A member that is too slow *stands by*: it stops training, and
-asks to be admitted again later. A *period* is the wall-clock duration of a step.
+asks to be admitted again later. One thing is decided at a time:
+
+    harm/guard.py               how few bits the loss allows
+    costs/width_search.py       the fastest of those widths
+    plans/planner.py            the shares, from the machines' speeds
+    costs/machine_search.py     whether fewer machines are faster
 
 All other steps replay the last review's decisions, and their frames carry no measurements. Every
 member derives the same decisions from the same reports, so a review needs no further message.
@@ -11,26 +16,34 @@ member derives the same decisions from the same reports, so a review needs no fu
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Callable
-from itertools import pairwise
-from statistics import median
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS
-from thinwire.coordination.plans.planner import Assignment, Review, only_among, replan
+from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS, TRIAL
+from thinwire.coordination.plans.planner import (
+    Assignment,
+    Review,
+    after_trial,
+    only_among,
+    replan,
+)
 from thinwire.coordination.plans.ratio import Workload
-from thinwire.coordination.plans.slowdown import Slowdown, who_trains
+from thinwire.coordination.plans.slowdown import who_trains
+from thinwire.coordination.plans.timer import MIN_STEPS
 from thinwire.sync.costs import admission
-from thinwire.sync.costs.choice import MIN_STEPS, why_local
+from thinwire.sync.costs.bottleneck import describe_bottleneck
 from thinwire.sync.costs.contention import (
     SOLO_STEP_GROWTH,
     SoloStep,
     first_solo_step,
     solo_step_role,
 )
-from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
+from thinwire.sync.costs.estimates import LOCAL, MIN_GAIN, why_local
+from thinwire.sync.costs.machine_search import MachineSearch
+from thinwire.sync.costs.steps import GroupStep, steps_in
+from thinwire.sync.costs.width_search import WidthSearch
 from thinwire.sync.group.group import Exchanged, StepGroup
+from thinwire.sync.harm.guard import FIRST_PATIENCE
 from thinwire.sync.membership.member import Member
 from thinwire.sync.reducer.frames import Frames, Report, Reports
 
@@ -39,17 +52,17 @@ INTERVAL_SECONDS = 2.0
 """A steady group has a review after this many steps or seconds, whichever comes first."""
 LINK_SAMPLES = 3
 """The number of exchanges before each review in which the link is timed."""
-KEPT_PERIODS = 48
-"""The duration of a step is the median over this many recent exchanges."""
-MIN_PERIODS = 3
-"""With fewer timed steps than this, the duration of a step is unknown."""
+MIN_SLOW_SECONDS = 600.0
+"""The switch to local steps is final, so they must have been faster throughout this duration."""
+MAX_WAIT_FOR_BITS = 60.0
+"""The seconds that a slow group may lose while it waits for the guard to allow fewer bits."""
 
 
 class Measurements(NamedTuple):
     """The callbacks that give a review its inputs. Other exchanges do not call them.
 
     Args:
-        report: returns this machine's `Report`, to which the manager adds the link and the period.
+        report: returns this machine's `Report`, to which the manager adds the link.
         workload: returns the workload that the next shares must fit.
     """
 
@@ -63,19 +76,25 @@ class Reviewer:
     Attributes:
         solo_step: this member's part in the next step, if a review has made that a solo step,
             in which one machine computes while its neighbours wait; see costs/contention.py.
+        widths, machines: the searches for the fastest width, and for the fastest machines.
     """
 
     def __init__(self, member: Member) -> None:
         self.solo_step: SoloStep | None = None
+        self.widths = WidthSearch(member.bits)
+        self.machines = MachineSearch()
         self._member = member
         # The group, the view and the members of the last review, and the index of its exchange.
         self._membership: tuple[str, int, list[int]] = ("", 0, [])
         self._last_review_index = 0
         self._next_review_index = 0
+        # Earlier steps have been judged already, or were taken at another width.
+        self._first_new_exchange = 0
+        self._exchanged_at = -math.inf
         self._overdue_at = math.inf
-        self._exchange_ends: deque[float] = deque(maxlen=KEPT_PERIODS)
-        self._slowdown = Slowdown()
+        self._slow_seconds = 0.0
         self._trial_cost = 0.0
+        self._cause = ""
         self._has_warned = False
         self._slowest_machine = -1
         self._first_index = 0
@@ -98,46 +117,66 @@ class Reviewer:
 
     def exchange_ends(self, time: float) -> None:
         """Records the time at which an exchange has ended."""
-        self._exchange_ends.append(time)
+        self._exchanged_at = time
         if time > self._overdue_at:  # The steps have become slower since the schedule was made.
             self.request()
 
-    def period(self, exchanges: int) -> float:
-        """Returns the seconds of a step with `exchanges` exchanges; 0 if too few were timed."""
-        ends = [*self._exchange_ends][::exchanges]
-        periods = [later - earlier for earlier, later in pairwise(ends)]
-        return median(periods) if len(periods) >= MIN_PERIODS else 0.0
+    def watch_harm(self, group: StepGroup, exchanged: Exchanged) -> None:
+        """Gives the guard an exchange's readings, and widens the next exchange if it must."""
+        self._follow_members(group, exchanged)
+        member = self._member
+        frames = exchanged.frames
+        guard = member.guard
+        if frames.layout != guard.layout:
+            guard = guard.for_other_tensors(frames.layout, group.index)
+        elif frames.readings:
+            guard = guard.after(frames.readings, member.bits, group.index - 1)
+        if frames.reports:
+            asked_bits = max(report.link.asked_bits for report in frames.reports.values())
+            is_tolerant = all(report.is_tolerant_kind for report in frames.reports.values())
+            guard = guard._replace(asked_bits=asked_bits, is_tolerant_kind=is_tolerant)
+        if guard.min_bits != member.guard.min_bits:
+            self.request()
+        member.guard = guard
+        self._use(self.widths.at_least(guard.min_bits), group)
 
     def review(self, group: StepGroup, exchanged: Exchanged, workload: Workload) -> set[int]:
         """Chooses the next bits and shares, and returns the members that must stand by."""
         member = self._member
         frames = exchanged.frames
         reports = frames.reports
-        newcomers = {machine for machine, header in frames.headers.items() if header.is_newcomer}
         exchanges = max(1, *(report.link.exchanges for report in reports.values()))
-        steps = self._begin(group, exchanged) / exchanges
+        count = max(1, round(self._begin(group, exchanged) / exchanges))
         for report in reports.values():
             member.stop_splitting(report.why_alone)
         if member.why_alone:
             return self._leave_to_leader(group.leader, frames, workload)
-        previous_decision = member.assignment.newest.number, member.choice and member.choice.bits
-
-        too_slow = self._choose_bits(reports, steps)
-        staying = {m: report for m, report in reports.items() if m not in too_slow}
-        assignment = self._without_noise(member.assignment.forgetting(newcomers), staying)
-        step_reports = {machine: report.step for machine, report in staying.items()}
-        assignment = replan(assignment, step_reports, workload, H=max(1, round(steps)))
-        if assignment.newest.number == previous_decision[0] and not too_slow:
-            assignment = self._drop_if_slower(assignment, reports, steps, workload)
+        steps = steps_in(reports, self._first_new_exchange)
+        self._first_new_exchange = steps[-1].exchange + 1 if steps else self._first_new_exchange
+        before = member.assignment
+        if before.newest.how == TRIAL:
+            assignment = self._continue_trial(steps, reports, workload)
+        else:
+            assignment = self._next_assignment(frames, workload, count)
+            if assignment.newest.number == before.newest.number and self._is_measured(reports):
+                assignment = self._search(group, assignment, steps, reports, workload)
         member.assignment = assignment._replace(plans=assignment.plans[-KEPT_PLANS:])
-
-        if previous_decision != (assignment.newest.number, member.choice and member.choice.bits):
-            self._exchange_ends.clear()
-        elif self._is_settled(reports):
+        if assignment.newest.how == TRIAL:
+            return set()
+        if assignment.newest.number != before.newest.number:
+            self.machines = self.machines.afresh()
+        elif self._is_measured(reports) and self.widths.is_settled and self.machines.period:
             self._schedule(group.index, reports, exchanges)
         if any(report.is_last_step for report in reports.values()):
             return set()  # A member that left now would miss the repair of the final weights.
-        return too_slow | _members_without_share(assignment, frames, workload)
+        return _members_without_share(assignment, frames, workload)
+
+    def bottleneck(self, reports: Reports) -> str:
+        """Returns what slows the steps down most, and the remedy. They must have been timed."""
+        costs = self._member.costs
+        transfer = costs.link.latency + costs.transfer(self.widths.chosen)
+        advice = self._member.advice_for_slow_link()
+        return describe_bottleneck(self.machines.steps, reports, transfer, advice)
 
     def cost_of_retry(self, reports: Reports, workload: Workload) -> float:
         """Returns the seconds that the group would lose by admitting this machine again."""
@@ -175,93 +214,135 @@ class Reviewer:
 
     def _begin(self, group: StepGroup, exchanged: Exchanged) -> int:
         """Returns the number of exchanges since the last review, and schedules the next at once."""
-        index = group.index
-        membership = group.view.group, exchanged.view, [*exchanged.frames]
-        if membership != self._membership:
-            # Reset the measurements: a newcomer has none, and all members must decide alike.
-            self._membership = membership
-            self._last_review_index = index - 1
-            self._first_index = index
-            self._next_solo_step = 0
-            self._slowdown = Slowdown()
-            self._slowest_machine = -1
-            self._exchange_ends.clear()
-        elapsed_exchanges = index - self._last_review_index
-        self._last_review_index = self._next_review_index = index
+        self._follow_members(group, exchanged)
+        elapsed_exchanges = group.index - self._last_review_index
+        self._last_review_index = self._next_review_index = group.index
         self._overdue_at = math.inf
         return elapsed_exchanges
 
-    def _choose_bits(self, reports: Reports, steps: float) -> set[int]:
-        """Returns the members that must stand by for their slow links."""
-        member = self._member
-        seconds = [report.step.seconds for report in reports.values() if report.has_share]
-        if member.choice is None:
-            return set()
-        if len(seconds) < 2 or not all(seconds):
-            # A newcomer's minimum bit width applies even before any step is timed.
-            asked_bits = (report.link.asked_bits for report in reports.values())
-            member.choice = member.choice._replace(bits=max(member.choice.bits, *asked_bits))
-            return set()
-        costs = member.costs = admission.costs_in(reports)
-        elapsed = steps * costs.seconds(member.choice.bits)
-        # A busy host also delays the messages that others receive from it.
-        is_host_busy = any(report.link.is_host_busy for report in reports.values())
-        member.choice = member.choice.after_step(
-            costs, _may_be_local(reports), elapsed, is_host_busy
-        )
-        if not member.choice.is_too_slow:
-            return set()
-        member.choice = member.choice.afresh()
-        machine = admission.dispensable_member(reports)
-        if machine is None:
-            member.fall_back(why_local(costs))
-            return set()
-        admission.log_slow_link(machine, f"{why_local(costs)}, and {admission.NO_GAIN}")
-        member.link.has_failed_steps |= machine == member.machine
-        return {machine}
+    def _follow_members(self, group: StepGroup, exchanged: Exchanged) -> None:
+        """Resets the searches for other members: a newcomer has none, and all must decide alike."""
+        membership = group.view.group, exchanged.view, [*exchanged.frames]
+        if membership == self._membership:
+            return
+        self._membership = membership
+        self._last_review_index = group.index - 1
+        self._next_review_index = group.index
+        self._first_index = group.index
+        self._first_new_exchange = group.index
+        self._next_solo_step = 0
+        self._slow_seconds = 0.0
+        self._slowest_machine = -1
+        self.widths = WidthSearch(self._member.bits)
+        self.machines = MachineSearch()
 
-    def _without_noise(self, assignment: Assignment, reports: Reports) -> Assignment:
-        """Discards the evidence for changing the shares, unless one machine stays the slowest."""
-        slowest = max(reports, key=lambda machine: reports[machine].step.seconds)
+    def _next_assignment(self, frames: Frames, workload: Workload, steps: int) -> Assignment:
+        """Returns the shares that suit the members' speeds, `steps` steps after the last review."""
+        reports = {machine: report.step for machine, report in frames.reports.items()}
+        newcomers = {machine for machine, header in frames.headers.items() if header.is_newcomer}
+        assignment = self._member.assignment.forgetting(newcomers)
+        slowest = max(reports, key=lambda machine: reports[machine].seconds)
         is_same = slowest == self._slowest_machine
         self._slowest_machine = slowest
         has_equal_shares = len({*assignment.newest.shares} - {0}) == 1
-        # Several slow machines may take turns in being the slowest, so only a pair is judged.
+        # Evidence for other shares is noise unless one machine stays the slowest. Several slow
+        # machines may take turns in that, so only a pair is judged.
         if has_equal_shares and len(reports) == 2 and not is_same:
-            return assignment._replace(review=Review())
-        return assignment
+            assignment = assignment._replace(review=Review())
+        return replan(assignment, reports, workload, H=steps)
 
-    def _drop_if_slower(
-        self, assignment: Assignment, reports: Reports, steps: float, workload: Workload
+    def _search(
+        self,
+        group: StepGroup,
+        assignment: Assignment,
+        steps: Sequence[GroupStep],
+        reports: Reports,
+        workload: Workload,
     ) -> Assignment:
-        """Returns an assignment with fewer machines if one machine alone has long been faster."""
+        """Continues both searches, and returns the assignment, which may begin a trial."""
         member = self._member
-        if not self._is_measured(reports) or member.choice is None:
-            return assignment
         if not all(report.has_share for report in reports.values()):  # As in a skipped batch.
             return assignment
-        slowdown = self._slowdown = slowdown_after(self._slowdown, reports, steps)
-        if not slowdown.is_proven:
+        costs = member.costs = admission.costs_in(reports, member.guard.floor)
+        group.outage_seconds = admission.state_seconds(costs)
+        if not self.widths.trial:
+            self.machines = self.machines.after(steps, reports, member.bits)
+        self._use(self.widths.after(steps, [*costs.seconds_by_width()], costs.transfer), group)
+        if not self.widths.is_settled or self._awaits_fewer_bits(group.index):
             return assignment
-        step_reports = {machine: report.step for machine, report in reports.items()}
+        self._watch_for_local_steps(steps, reports)
+        if not self.machines.wants_trial:
+            return assignment
+        self._cause = self.bottleneck(reports)
         if any(report.keeps_machines for report in reports.values()):
             if not self._has_warned:
-                slowdown.warn(step_reports, "All machines train on, because --sync is set")
+                self._warn(reports, "All machines train on, because --sync is set")
             self._has_warned = True
             return assignment
-        kept_machines = fastest_subset(reports, slowdown, member.choice.bits)
-        smaller_assignment = only_among(kept_machines, assignment, step_reports, workload)
-        if smaller_assignment is None:
+        step_reports = {machine: report.step for machine, report in reports.items()}
+        machines = self.machines.alternative.machines
+        return only_among(machines, assignment, step_reports, workload, TRIAL) or assignment
+
+    def _awaits_fewer_bits(self, index: int) -> bool:
+        """Returns whether the guard may soon allow fewer bits, and the wait for that is cheap."""
+        guard = self._member.guard
+        # The width is searched again only in the review after the guard's decision.
+        steps = guard.steps_to_earn(index - 1)
+        lost_seconds = steps * (self.machines.period - self.machines.alternative.seconds)
+        return steps > 0 and (steps <= FIRST_PATIENCE + 1 or lost_seconds < MAX_WAIT_FOR_BITS)
+
+    def _use(self, search: WidthSearch, group: StepGroup) -> None:
+        """Takes the search's width from the next exchange on."""
+        member = self._member
+        if search.chosen != self.widths.chosen:
+            self.machines = self.machines.afresh()
+        if search.bits != member.bits:
+            member.bits = search.bits
+            member.guard = member.guard.restarted(group.index)
+            self._first_new_exchange = group.index
+        self.widths = search
+
+    def _watch_for_local_steps(self, steps: Sequence[GroupStep], reports: Reports) -> None:
+        costs = self._member.costs
+        if any(report.link.is_fixed for report in reports.values()):
+            return
+        on_link = costs.link.latency + costs.transfer(self._member.bits)
+        for step in steps:
+            is_slow = costs.step + min(on_link, step.cost) > MIN_GAIN * costs.seconds(LOCAL)
+            self._slow_seconds = self._slow_seconds + step.seconds if is_slow else 0.0
+        if self._slow_seconds >= MIN_SLOW_SECONDS:
+            self._member.fall_back(why_local(costs))
+
+    def _continue_trial(
+        self, steps: Sequence[GroupStep], reports: Reports, workload: Workload
+    ) -> Assignment:
+        """Returns the assignment after further steps under the plan of a trial."""
+        member = self._member
+        assignment = member.assignment
+        plan = assignment.newest
+        step_reports = {machine: report.step for machine, report in reports.items()}
+        if not self.machines.wants_trial:  # The members have changed, or the trial has been lost.
+            return after_trial(assignment, step_reports, workload)
+        # A loader has cut some batches in advance.
+        steps = [s for s in steps if all(s.samples[m].plan == plan.number for m in s.samples)]
+        search = self.machines = self.machines.after_trial_steps(steps)
+        if not search.trial_period:
             return assignment
-        slowdown.warn(step_reports, who_trains(kept_machines, reports))
+        if not search.has_won:
+            self.machines = search.after_lost_trial()
+            return after_trial(assignment, step_reports, workload)
+        self._warn(reports, who_trains(plan.active_machines, reports), search.trial_period)
         # If the link is the cause, the next admission may turn to local steps.
-        member.link.has_failed_steps |= (
-            member.machine not in kept_machines and member.choice.slow_steps > 0
-        )
-        member.choice = member.choice.afresh()
-        self._trial_cost = slowdown.cost_of_trial
-        self._slowdown = Slowdown()
-        return smaller_assignment
+        is_dropped = member.machine not in plan.active_machines
+        member.link.has_failed_steps |= is_dropped and self._slow_seconds > 0
+        self._trial_cost = search.slowdown.cost_of_trial
+        self.machines = MachineSearch()
+        return assignment._replace(plans=(*assignment.plans[:-1], plan._replace(how=FEWER)))
+
+    def _warn(self, reports: Reports, outcome: str, trial_period: float = 0.0) -> None:
+        search = self.machines
+        slowdown = search.slowdown._replace(alone=trial_period or search.slowdown.alone)
+        slowdown.warn(len(reports), self._cause, outcome, len(search.alternative.machines))
 
     def _is_measured(self, reports: Reports) -> bool:
         """Returns whether all members have a share, and have timed it under the newest plan."""
@@ -270,26 +351,15 @@ class Reviewer:
         is_timed = all(step.seconds and step.plan == plan.number for step in steps)
         return is_timed and plan.active_machines == [*reports]
 
-    def _is_settled(self, reports: Reports) -> bool:
-        choice = self._member.choice
-        has_periods = all(report.period for report in reports.values())
-        return self._is_measured(reports) and has_periods and not (choice and choice.steps)
-
     def _schedule(self, index: int, reports: Reports, exchanges: int) -> None:
-        period = min(report.period for report in reports.values())
+        period = self.machines.period
         interval = max(1, min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)))
         self._next_review_index = index + interval * exchanges - 1
-        if self._exchange_ends:
-            self._overdue_at = self._exchange_ends[-1] + 2 * max(INTERVAL_SECONDS, period)
+        self._overdue_at = self._exchanged_at + 2 * max(INTERVAL_SECONDS, period)
         steps = index - self._first_index
         if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
             self._next_solo_step = SOLO_STEP_GROWTH * steps
             self.solo_step = solo_step_role(self._member.machine, reports, period)
-
-
-def _may_be_local(reports: Reports) -> bool:
-    """Returns whether no member has ruled out local steps."""
-    return not any(report.link.is_fixed for report in reports.values())
 
 
 def _members_without_share(assignment: Assignment, frames: Frames, workload: Workload) -> set[int]:

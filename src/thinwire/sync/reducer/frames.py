@@ -2,7 +2,7 @@
 
     head         `_HEAD`: the numbers and flags of every step, and the lengths of the next two parts
     lists        learning rates, losses, and the indices of missing tensors and changed buckets
-    extras       a `Report`, a `ReplicaCheck` and `Orders`, as JSON; most frames have none
+    extras       a `Report`, a `ReplicaCheck`, `Orders` and a `HarmReading`, as JSON; mostly empty
     statistics   the running statistics of normalization layers, in float32
 
 All numbers are little-endian. All members get all frames, and derive the same decisions from them.
@@ -112,21 +112,33 @@ class Orders(NamedTuple):
     dissolves: bool = False
 
 
-class LinkReport(NamedTuple):
-    """The measurements from which the bit width is chosen.
+class HarmReading(NamedTuple):
+    """One machine's measurement of what compression costs; see harm/probe.py.
 
-    All members take the maximum of each field over all reports, and so choose the same width.
+    Args:
+        cost: the share of the loss that this machine's residual costs.
+        energy: the squared norm of this machine's term of the mean gradient, divided by the mean's.
+        is_known: False if the machine cannot judge, as with an unknown optimizer.
+    """
+
+    cost: float = 0.0
+    energy: float = 0.0
+    is_known: bool = True
+
+
+class LinkReport(NamedTuple):
+    """The measurements of a member's links, and the limits on its width.
+
+    All members take the maximum of each field over all reports, and so decide alike.
 
     Args:
         latency, per_byte: the fields of an exchange's `Wait`; `per_byte` is per byte of one body.
         round_seconds, entries: see `StepCosts`.
-        is_fixed: whether the user has ruled out local steps.
+        is_fixed: whether the user or the kind of training rules out local steps.
         overlap_seconds, overlap_share: a `HiddenTransfer`; only the slowest link's value counts.
         exchanges: the number of exchanges in a step, one for each optimizer.
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
         latency_without, per_byte_without: the same `Wait` without that member.
-        is_host_busy: whether threads that wait for a core could explain `per_byte`.
-        factoring_seconds: see `StepCosts.factoring`.
         asked_bits: the user's `--min-bits`; 0 without one.
         reachable_bits: the fewest bits that the shapes of the model's tensors allow.
     """
@@ -142,10 +154,24 @@ class LinkReport(NamedTuple):
     slowest: int = -1
     latency_without: float = 0.0
     per_byte_without: float = 0.0
-    is_host_busy: bool = False
-    factoring_seconds: float = 0.0
     asked_bits: float = 0.0
     reachable_bits: float = 0.0
+
+
+class StepSample(NamedTuple):
+    """The times of one member's step, in seconds; see costs/steps.py.
+
+    Args:
+        exchange: the index of the exchange that precedes the step.
+        plan: the number of the step's plan.
+        script: the time of the script's own work, including its kernels and its loader.
+        overhead: all the rest, including that exchange.
+    """
+
+    exchange: int
+    plan: int
+    script: float
+    overhead: float
 
 
 class Report(NamedTuple):
@@ -155,7 +181,7 @@ class Report(NamedTuple):
         step: the times that the member needs for its share, and for a whole step.
         link: the measured speed of the member's links.
         has_share: whether the member's gradient counts in this exchange.
-        period: the seconds from one step to the next, with all waits; 0 if not known yet.
+        samples: the times of the member's latest steps.
         contention: the factor by which the member's step shrinks if the other machines are idle.
         host: an identifier that is equal for machines that share a kernel; 0 if unknown.
         keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
@@ -164,6 +190,9 @@ class Report(NamedTuple):
         may_be_virtual: whether the member may share a computer with machines of another `host`.
         is_contention_clear: whether its solo steps stand out from the noise of its other steps.
         was_timed_alone: whether `step.whole` was timed while no other machine was at work.
+        is_whole_current: whether `step.whole` still holds; see `StepTimes.is_whole_current`.
+        carries_state: whether the model may carry a state for each row of its part of a batch.
+        is_tolerant_kind: see `Guard`.
         is_last_step: whether the member's script is about to end its training.
         why_alone: why the member has found that only one machine may train; otherwise "".
     """
@@ -171,7 +200,7 @@ class Report(NamedTuple):
     step: StepReport = StepReport()
     link: LinkReport = LinkReport()
     has_share: bool = True
-    period: float = 0.0
+    samples: Sequence[StepSample] = ()
     contention: float = 1.0
     host: int = 0
     keeps_machines: bool = False
@@ -180,6 +209,9 @@ class Report(NamedTuple):
     may_be_virtual: bool = False
     is_contention_clear: bool = False
     was_timed_alone: bool = False
+    is_whole_current: bool = False
+    carries_state: bool = False
+    is_tolerant_kind: bool = False
     is_last_step: bool = False
     why_alone: str = ""
 
@@ -213,7 +245,7 @@ class BatchLabel(NamedTuple):
 
 
 class StepHeader(NamedTuple):
-    """A frame without its running statistics. Most steps have no report, check or orders."""
+    """A frame without its running statistics. Most steps have none of the last four."""
 
     gradient: GradientInfo = GradientInfo()
     batch: BatchLabel = BatchLabel()
@@ -221,6 +253,7 @@ class StepHeader(NamedTuple):
     report: Report | None = None
     check: ReplicaCheck | None = None
     orders: Orders | None = None
+    harm: HarmReading | None = None
 
 
 class StepFrame(NamedTuple):
@@ -268,6 +301,8 @@ class Frames(dict[int, StepFrame]):
         overflows: whether some member's gradient is not finite.
         counted: the machines whose gradients count in the mean.
         reports: the members' reports if all have sent one; otherwise empty.
+        readings: the members' measurements of harm, if any.
+        layout: the `GradientInfo.layout` of all members, unless the exchange is void.
     """
 
     def __init__(self, frames: Mapping[int, StepFrame]) -> None:
@@ -275,6 +310,7 @@ class Frames(dict[int, StepFrame]):
         self.headers: dict[int, StepHeader] = {}
         self.infos: dict[int, GradientInfo] = {}
         self.overflows = False
+        self.readings: list[HarmReading] = []
         labels = set()
         parts: list[int] = []
         wholes: list[int] = []
@@ -283,7 +319,10 @@ class Frames(dict[int, StepFrame]):
             self.headers[machine] = header
             self.infos[machine] = info = header.gradient
             self.overflows |= info.overflows
+            self.layout = info.layout
             labels.add(header.batch)
+            if header.harm is not None:
+                self.readings.append(header.harm)
             if info.divisor:
                 (wholes if info.is_whole else parts).append(machine)
             if header.report is not None:
@@ -391,12 +430,13 @@ def _parse(data: Bytes) -> StepFrame:
     label = BatchLabel(place, batches, step, may_drop, is_empty, schedule, terms, is_repeat)
     if not text_length:
         return StepFrame(StepHeader(info, label, is_newcomer), data[text_end:])
-    report, check, orders = json.loads(bytes(data[text_start:text_end]))
+    report, check, orders, harm = json.loads(bytes(data[text_start:text_end]))
     header = StepHeader(
         info, label, is_newcomer,
         report=_parse_report(report) if report else None,
         check=_parse_check(ReplicaCheck(*check)) if check else None,
         orders=Orders(*orders) if orders else None,
+        harm=_parse_harm(HarmReading(*harm)) if harm else None,
     )  # fmt: skip
     return StepFrame(header, data[text_end:])
 
@@ -407,7 +447,10 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     step = StepReport(*step_fields)
     link = LinkReport(*link_fields)
     report = Report(step._replace(span=tuple(map(float, step.span))), link, *rest)
-    numbers = [step.seconds, step.whole, report.period, report.solo_steps, report.shared_work]
+    samples = [StepSample(int(index), int(plan), *times) for index, plan, *times in report.samples]
+    report = report._replace(samples=samples)
+    numbers = [step.seconds, step.whole, report.solo_steps, report.shared_work]
+    numbers += [seconds for sample in samples for seconds in (sample.script, sample.overhead)]
     numbers += link._replace(slowest=0)
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
@@ -416,6 +459,13 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     if not (is_valid and type(link.slowest) is int and type(report.host) is int):
         raise ValueError
     return report
+
+
+def _parse_harm(parsed: HarmReading) -> HarmReading:
+    """Raises ValueError or TypeError unless a parsed reading has finite numbers."""
+    if not (math.isfinite(parsed.cost) and math.isfinite(parsed.energy)):
+        raise ValueError
+    return parsed
 
 
 def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:

@@ -20,7 +20,12 @@ from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
-from thinwire.base.private_apis.torch import versions_of, zero_each
+from thinwire.base.private_apis.torch import (
+    count_gradient_hooks,
+    has_gradient_hooks,
+    versions_of,
+    zero_each,
+)
 from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import Sections, sections_of
@@ -94,6 +99,7 @@ class GradientMean:
         self._early_passes = 0
         self._side = SideStream(self._device)
         self._steps = 0
+        self._hooks = count_gradient_hooks(self.params)
         self._spikes = SpikeGuard()
         # A sample would miss the few rows of a table that have a gradient.
         sizes = {
@@ -108,6 +114,23 @@ class GradientMean:
         # Both caches hold only the latest width.
         self._codecs: dict[float, list[BucketCodec]] = {}
         self._shards: dict[tuple[float, ...], list[dict[int, range]]] = {}
+
+    @property
+    def sampled_param(self) -> Tensor:
+        """The parameter whose gradient stands for the size of all gradients."""
+        bucket, index = self._sampled_piece
+        return self.params[self._buckets[bucket].pieces[index].tensor]
+
+    def has_new_masks(self) -> bool:
+        """Returns whether the script has put a hook on a gradient that had none, as to prune it."""
+        hooks = count_gradient_hooks(self.params)
+        if hooks == self._hooks:
+            return False
+        pairs = zip(self.params, self.shapes, strict=True)
+        if any(has_gradient_hooks(p) and not shape.may_be_masked for p, shape in pairs):
+            return True
+        self._hooks = hooks
+        return False
 
     def gradients(self, bucket: int) -> list[Tensor | None]:
         """Returns the `grad` of the tensor of each piece in a bucket."""
@@ -209,7 +232,7 @@ class GradientMean:
     def watching_spikes(self) -> AbstractContextManager[None]:
         """Returns a context for all calls of `apply` or `apply_sum` in one exchange."""
         bucket, index = self._sampled_piece
-        gradient = self.params[self._buckets[bucket].pieces[index].tensor].grad
+        gradient = self.sampled_param.grad
         if self._keeps_copies:  # The copies are where the residuals are, and get the mean, too.
             gradient = self._copies[bucket].tensors[index] if bucket in self._copies else None
         return self._spikes.watching(gradient, self.residuals)

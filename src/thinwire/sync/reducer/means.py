@@ -25,11 +25,12 @@ class Means:
         self._new_mean = new_mean
 
     def is_current(self, number: int, params: Sequence[Tensor]) -> bool:
-        """Returns whether the mean with this number exists, and has exactly these tensors."""
+        """Returns whether the mean with this number exists, and suits exactly these tensors."""
         mean = self.by_number.get(number)
         if mean is None or len(mean.params) != len(params):
             return False
-        return all(map(is_, mean.params, params))
+        # Both the residual and low-rank factors would fill in what a new hook masks.
+        return all(map(is_, mean.params, params)) and not mean.has_new_masks()
 
     def of(self, number: int, params: Sequence[Tensor], has_stepped: bool) -> GradientMean:
         """Returns the mean with this number. It is created anew if the trained tensors changed."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.state.states import Steps
 
 Content = Literal["weights", "state", "export"]

@@ -7,6 +7,7 @@ A caller knows the loop, and tells the stepper where it is:
     stepper.gradient_is_complete(...)   stops the step's timer
     stepper.all_reduce(gradient)        in a group: the gradients become the mean
     stepper.script_resumes()            starts the timer again
+    stepper.optimizer_steps(...)        if `probe` is set; completes a measurement of the harm
     optimizer.step()
     stepper.step_ends(...)              compares and repairs the weights when that is due
 
@@ -27,20 +28,23 @@ from typing import NamedTuple, Protocol
 import torch
 from isal.isal_zlib import crc32
 from torch import Tensor
+from torch.optim import Optimizer
 
 from thinwire.algorithm.step_report import StepReport
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.platforms import linux
+from thinwire.base.private_apis.torch import is_capturing
 from thinwire.coordination.machine.channel import Status
 from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
-from thinwire.coordination.plans.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
+from thinwire.coordination.plans.timer import KEPT_STEPS, MIN_STEPS, StepTimer, StepTimes, TimedStep
 from thinwire.errors import ConfigError
+from thinwire.sync.harm.probe import HarmProbe
 from thinwire.sync.manager import Manager
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
-from thinwire.sync.membership.review import KEPT_PERIODS, Measurements
+from thinwire.sync.membership.review import MAX_INTERVAL, Measurements
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     Frames,
@@ -49,14 +53,16 @@ from thinwire.sync.reducer.frames import (
     Report,
     StepFrame,
     StepHeader,
+    StepSample,
 )
+from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.reducer.skips import SkipWatch
 from thinwire.sync.reducer.statistics import read_statistics, write_statistics
 from thinwire.sync.state.drift import make_drift_check, sample_of
 from thinwire.sync.state.repair import Occasion
-from thinwire.sync.stepper.summary import Advice, StepSummary
+from thinwire.sync.stepper.summary import StepSummary
 
 MAX_EXCHANGES_OF_STEP = 16
 """A script that exchanges more often without a step is timed as if it had taken one."""
@@ -79,6 +85,9 @@ class Caller(Protocol):
 
     def bytes_on_link(self) -> Sequence[int]:
         """Returns the bytes that this machine has sent and received."""
+
+    def carries_state(self) -> bool:
+        """Returns whether the model may carry a hidden state from each batch to the next."""
 
 
 class LoggedStep(NamedTuple):
@@ -105,7 +114,7 @@ class StepperOptions(NamedTuple):
 
     Args:
         device: where the model computes.
-        advice: the fixes that warnings suggest.
+        data_advice: what the user should do if the machines read different batches.
         speed: the value of `thinwire run --speed`.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
@@ -113,7 +122,7 @@ class StepperOptions(NamedTuple):
     """
 
     device: torch.device
-    advice: Advice
+    data_advice: str
     speed: float = 0.0
     log: StepRecorder | None = None
     averages_statistics: bool = True
@@ -135,6 +144,7 @@ class Gradient(NamedTuple):
         label: identifies the gradient's batch.
         data: a checksum of the data, if `Stepper.has_check`.
         has_stepped: see `MeanPlacement.new_mean`.
+        loss_key, loss_factor: the gradient is that of this key of `losses`, times the factor.
     """
 
     optimizer: int
@@ -154,6 +164,8 @@ class Gradient(NamedTuple):
     label: BatchLabel = BatchLabel()
     data: int = 0
     has_stepped: bool = False
+    loss_key: int | None = None
+    loss_factor: float = 1.0
 
 
 class Reduced(NamedTuple):
@@ -203,6 +215,7 @@ class Stepper:
     Attributes:
         manager: meets the other machines, and exchanges with them.
         timer: times the script's work in each step.
+        probe: the measurement of compression's harm that the last exchange has begun, if any.
         last_exchanges: the number of the mean in each exchange of the last complete step.
         repaired: the optimizers whose weights a repair has replaced. The caller may empty it.
     """
@@ -218,7 +231,8 @@ class Stepper:
         options: StepperOptions,
     ) -> None:
         self.manager = Manager(setup, plans)
-        self.timer = StepTimer(options.device, times.add)
+        self.timer = StepTimer(options.device, self._add_timed_step)
+        self.probe: HarmProbe | None = None
         self.last_exchanges: list[int] = []
         self.repaired: set[int] = set()
         self._member = self.manager.member
@@ -232,7 +246,7 @@ class Stepper:
         self._host = crc32(boot_id.encode()) if (boot_id := linux.boot_id()) else 0
         self._may_be_virtual = not linux.is_bare_metal()
         self._measurements = Measurements(self._report, caller.workload)
-        self._summary = StepSummary(times, options.advice)
+        self._summary = StepSummary(times, options.data_advice)
         self._log = options.log
         self._optimizers: defaultdict[int, _OptimizerState] = defaultdict(
             lambda: _OptimizerState(SkipWatch(setup.identity.machine))
@@ -242,7 +256,9 @@ class Stepper:
         self._has_evaluated = False
         self._is_exclusive = False
         # For the latest steps, the seconds that one machine would need for their shared work.
-        self._shared_work = deque([0.0], maxlen=KEPT_PERIODS)
+        self._shared_work = deque([0.0], maxlen=KEPT_STEPS)
+        self._samples: deque[StepSample] = deque(maxlen=MAX_INTERVAL + MIN_STEPS)
+        self._group_name = ""
         self._first_step: tuple[float, float] | None = None
         setup.driver.on_transfer = tracker.set_moving
         self._member.transfers.on_change = tracker.set_transfer
@@ -293,7 +309,11 @@ class Stepper:
         self._has_evaluated |= has_evaluated
         has_stepped = [count for number, count in exchanges if number == mean and count != steps]
         if has_stepped or len(exchanges) >= MAX_EXCHANGES_OF_STEP:
-            step = TimedStep(fraction, plan, self._has_evaluated, is_exclusive=self._is_exclusive)
+            group = self._member.group
+            step = TimedStep(
+                fraction, plan, self._has_evaluated, False, self._is_exclusive,
+                exchange=group.index - 1 if group else -1,
+            )  # fmt: skip
             self.timer.step_ends(step)
             self._has_evaluated = False
             self._shared_work.append(0.0)
@@ -302,6 +322,14 @@ class Stepper:
         elif exchanges:
             self.timer.mark_exchange()
         self._exchanges.append((mean, steps))
+
+    def _add_timed_step(self, step: TimedStep) -> None:
+        self._times.add(step)
+        if step.exchange >= 0 and not step.has_evaluated:
+            script_seconds = step.seconds - step.own
+            sample = StepSample(step.exchange, step.plan, script_seconds, step.own + step.waited)
+            self._samples.append(sample)
+            self._summary.add_sample(sample)
 
     def step_is_passed(self) -> None:
         """Records a step that the script runs without training, since the run has taken it."""
@@ -326,8 +354,10 @@ class Stepper:
         state = self._optimizers[gradient.optimizer]
         state.mean = gradient.mean
         mean = self._means.of(gradient.mean, gradient.params, gradient.has_stepped)
-        bits = self.manager.bits
-        self._summary.exchange_begins(self.manager.chosen_bits)
+        bits = self._member.bits
+        reading = self.probe.reading() if self.probe else None
+        self.probe = None
+        probe = self._new_probe(mean) if gradient.divisor else None
         info = GradientInfo(
             layout=mean.layout,
             divisor=gradient.divisor,
@@ -340,7 +370,7 @@ class Stepper:
         )
         check = state.check and state.check._replace(data=gradient.data)
         state.check = None
-        header = StepHeader(info, gradient.label, check=check)
+        header = StepHeader(info, gradient.label, check=check, harm=reading)
         frame = StepFrame(header, read_statistics(gradient.statistics))
         self._tracker.wait_begins()
         try:
@@ -349,14 +379,18 @@ class Stepper:
             )
         finally:
             self._tracker.wait_ends()
-        if exchanged is None or exchanged.frames.reports or self._member.group is None:
-            self._renew_status()
         if exchanged is None:
+            self._renew_status()
             return None
         frames = exchanged.frames
+        if not frames.is_void:
+            self._summarize(frames, bits, has_check=check is not None)
+        if frames.reports or self._member.group is None:
+            self._renew_status()
         if frames.is_void:
             return Reduced(frames)
-        self._summarize(frames, has_check=check is not None)
+        if probe is not None and not frames.overflows:
+            self._continue_probe(probe, gradient, frames)
         has_statistics = bool(gradient.statistics) and self._options.averages_statistics
         has_statistics = has_statistics and write_statistics(gradient.statistics, frames)
         is_skipped = state.skips.is_skipped(frames, gradient.step)
@@ -366,9 +400,34 @@ class Stepper:
         state.logged = LoggedStep(gradient.optimizer, len(frames), bits, is_skipped or was_skipped)
         return Reduced(frames, has_statistics, is_skipped)
 
+    def _new_probe(self, mean: GradientMean) -> HarmProbe | None:
+        group = self._member.group
+        if group is None or not self._member.guard.is_probe_due(group.index):
+            return None
+        return HarmProbe(mean, group.index + self._member.machine)
+
+    def _continue_probe(self, probe: HarmProbe, gradient: Gradient, frames: Frames) -> None:
+        losses = frames.mean_of_losses()
+        loss = 0.0 if gradient.loss_key is None else losses.get(gradient.loss_key, 0.0)
+        probe.mean_arrives(
+            factor=(1.0 if gradient.is_sum else gradient.divisor) / gradient.loss_scale,
+            divisor=gradient.divisor,
+            total_divisor=sum(frames.infos[machine].divisor for machine in frames.counted),
+            loss_scale=gradient.loss_scale,
+            loss=loss * gradient.loss_factor,
+        )
+        self.probe = probe
+
+    def optimizer_steps(self, optimizers: Sequence[Optimizer]) -> None:
+        """Runs before the first of the optimizers that apply the last exchange's mean."""
+        if self.probe is not None and not is_capturing():
+            with OWN_TIME:
+                self.probe.optimizer_steps(optimizers)
+
     def trains_alone(self) -> None:
         """Records a step alone, and frees the gradient buffers, since a full batch needs memory."""
         self._means.clear()
+        self.probe = None
         self._forget_checks()
         self._summary.is_alone()
         self._first_step = None
@@ -381,8 +440,11 @@ class Stepper:
         self._is_exclusive = self._member.group is None or self.manager.await_turn()
         self.timer.step_begins()
 
-    def _summarize(self, frames: Frames, has_check: bool) -> None:
+    def _summarize(self, frames: Frames, bits: float, has_check: bool) -> None:
         summary = self._summary
+        summary.widths.exchange_ends(bits, frames.readings, is_step=len(self._exchanges) == 1)
+        if frames.reports or frames.readings or bits != self._member.bits:
+            summary.widths.log_choice(self.manager.chosen_bits, self._member.guard)
         if len(self._exchanges) == 1:
             now = self._clock()
             summary.step_ends(now)
@@ -393,8 +455,8 @@ class Stepper:
         if has_check:
             summary.compare_data(frames)
         if frames.reports:
-            member = self._member
-            summary.review_ends(frames.reports, member.assignment.newest.number, member.costs)
+            plan = self._member.assignment.newest
+            summary.review_ends(frames.reports, plan.number, self.manager.reviewer)
 
     def _report(self) -> Report:
         """Returns this machine's measurements for a review.
@@ -402,6 +464,10 @@ class Stepper:
         The report has no step times until `MIN_STEPS` steps have been timed.
         """
         times = self._times
+        group = self._member.group
+        if group is not None and group.view.group != self._group_name:
+            self._group_name = group.view.group
+            self._samples.clear()  # Each group numbers its exchanges from 0.
         step = StepReport(
             plan=times.steps[-1].plan if times.steps else 0,
             speed=self._options.speed,
@@ -417,6 +483,7 @@ class Stepper:
         )
         return Report(
             step,
+            samples=[*self._samples],
             contention=times.contention(),
             host=self._host,
             solo_steps=times.solo_steps,
@@ -424,10 +491,13 @@ class Stepper:
             may_be_virtual=self._may_be_virtual,
             is_contention_clear=times.is_contention_clear,
             was_timed_alone=times.was_timed_alone,
+            is_whole_current=times.is_whole_current,
+            carries_state=self._caller.carries_state(),
         )
 
     def _renew_status(self) -> None:
         self._tracker.status.exchange = self.manager.exchange_status()
+        self._tracker.status.compression = self._summary.widths.status().numbers()
         self._tracker.status.traffic = self._caller.bytes_on_link()
 
     def _forget_checks(self) -> None:
@@ -550,6 +620,7 @@ class Stepper:
         traffic = self._caller.bytes_on_link()
         if self._member.has_met:
             self._tracker.status.traffic = traffic
+            self._tracker.status.compression = self._summary.widths.status().numbers()
         self._summary.log_end(*traffic)
 
     def close(self) -> None:

@@ -1,11 +1,9 @@
-"""Logs the bits of synchronous steps, a forecast, and the speedup that they have reached.
+"""Logs the speed of synchronous steps: once it is steady, and at their end.
 
 A *review* is an exchange in which all members report their timings; see membership/review.py.
 """
 
 from __future__ import annotations
-
-from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_poor_speedup, format_seconds, format_size
@@ -13,77 +11,67 @@ from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 from thinwire.coordination.plans.timer import StepTimes
-from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, StepCosts
 from thinwire.sync.costs.contention import FIRST_SOLO_STEP, shares_kernel, whole_steps_alone
-from thinwire.sync.gradients.widths import LOW_RANK_COST, is_low_rank
-from thinwire.sync.reducer.frames import Frames, Reports
+from thinwire.sync.costs.machine_search import script_seconds
+from thinwire.sync.membership.review import Reviewer
+from thinwire.sync.reducer.frames import Frames, Reports, StepSample
+from thinwire.sync.stepper.width_log import WidthLog
 
 FORECAST_STEPS = 8
 """A forecast is made once this many steps in a row have had the same plan and bits."""
-SLOW_REVIEWS = 4
-"""After this many reviews in a row on a slow link, the log says what would be faster."""
-COARSE_BITS = 2
-"""With this many bits or fewer, the log says once that the model's quality may suffer."""
-
-
-class Advice(NamedTuple):
-    """The fixes that warnings suggest, which depend on how a program uses thinwire.
-
-    Args:
-        for_other_data: what to do if the machines read different batches.
-        for_slow_link: how to get local steps; "" if the run turns to them by itself.
-    """
-
-    for_other_data: str = ""
-    for_slow_link: str = ""
-
-
-def _quality_note(bits: float) -> str:
-    """Returns a sentence to append to a log line if this bit width can harm the model, or ""."""
-    if is_low_rank(bits):
-        return f". {LOW_RANK_COST}"
-    return ". So few bits can raise the final loss" if bits <= COARSE_BITS else ""
+FORECAST_SECONDS = 45.0
+"""A run with long steps makes its forecast after this time instead."""
+GOOD_EFFICIENCY = 0.75
+"""A run names its bottleneck if it reaches less than this share of the ideal speedup."""
+MAX_DOUBTFUL_SHARE = 0.1
+"""A speedup is logged only if one machine's time was known for all but this share of the steps."""
 
 
 class StepSummary:
-    """Tracks and logs the exchanges of one machine. `times` holds the durations of its steps."""
+    """Tracks and logs the exchanges of one machine.
 
-    def __init__(self, times: StepTimes, advice: Advice) -> None:
+    Args:
+        times: the durations of the machine's steps.
+        data_advice: what the user should do if the machines read different batches.
+
+    Attributes:
+        widths: counts the steps at each width.
+    """
+
+    def __init__(self, times: StepTimes, data_advice: str) -> None:
         self._times = times
-        self._advice = advice
-        self._speed_up = SpeedUp()
-        self._bits = 0.0
-        self._logged_notes: set[str] = set()
-        self._steps = 0
-        self._steps_at_review = 0
+        self._data_advice = data_advice
         self._contention = 1.0
-        self._max_speedup = 1.0
-        # The clock at the end of the last step. It is recorded at the next report or step alone.
-        self._latest_clock: Clock | None = None
-        self._script_steps = 0
         # The batch of the script's last step, and the optimizers that have stepped in it.
         self._place: object = None
         self._stepped: set[int] = set()
-        # The plan and the bits of the last review, and the step since which they have applied.
+        # The plan and the bits of the last review.
         self._steady = (-1, 0.0)
-        self._steady_since = 0
-        self._slow_reviews = 0
         self._has_forecast = False
         self._has_warned_of_data = False
+        self._reset_training()
 
-    def exchange_begins(self, bits: float) -> None:
-        """Logs the kind of steps at the first exchange, and any later change of the bits."""
-        if bits == self._bits:
-            return
-        note = _quality_note(bits)
-        if note in self._logged_notes:
-            note = ""
-        self._logged_notes.add(note)
-        if self._bits:
-            LOG.info("switching to %g-bit gradients to suit the measured link%s", bits, note)
-        else:
-            LOG.info("the machines take synchronous steps with %g-bit gradients%s", bits, note)
-        self._bits = bits
+    def _reset_training(self) -> None:
+        self.widths = WidthLog()
+        self._speed_up = SpeedUp()
+        self._max_speedup = 1.0
+        # The clock at the end of the last step. It is recorded at the next report or step alone.
+        self._latest_clock: Clock | None = None
+        self._steps = 0
+        self._script_steps = 0
+        self._steps_at_review = 0
+        self._steady_since = 0
+        # The steps for which the time of one machine was not known well enough.
+        self._doubtful_steps = 0
+        self._samples = 0
+        self._script_seconds = 0.0
+        self._overhead_seconds = 0.0
+
+    def add_sample(self, sample: StepSample) -> None:
+        """Records this machine's times in a step with others."""
+        self._samples += 1
+        self._script_seconds += sample.script
+        self._overhead_seconds += sample.overhead
 
     def add_first_step(self, seconds: float, seconds_alone: float) -> None:
         """Counts a training's first step, including the wait for the other machines to connect."""
@@ -118,8 +106,8 @@ class StepSummary:
             self._speed_up.step_ends(self._latest_clock)
         return self._speed_up.span()
 
-    def review_ends(self, reports: Reports, plan: int, costs: StepCosts) -> None:
-        """Records a review's reports, and the resulting plan number and step costs."""
+    def review_ends(self, reports: Reports, plan: int, reviewer: Reviewer) -> None:
+        """Records a review's reports, and the number of the resulting plan."""
         active_reports = {
             machine: report for machine, report in reports.items() if report.has_share
         }
@@ -142,12 +130,16 @@ class StepSummary:
         if plan == self._steady[0]:
             self._speed_up.correct(contention / self._contention)
         self._contention = contention
-        if (plan, self._bits) != self._steady:
-            self._steady = plan, self._bits
+        if (plan, reviewer.widths.chosen) != self._steady:
+            self._steady = plan, reviewer.widths.chosen
             self._steady_since = self._steps
         self._speed_up.take_reports(
             solo_reports, weight=max(1, self._steps - self._steps_at_review)
         )
+        baseline = min(timed_machines, key=whole_seconds.__getitem__, default=None)
+        is_current = baseline is not None and reports[baseline].is_whole_current
+        if not is_current and all(report.step.seconds for report in reports.values()):
+            self._doubtful_steps += self._steps - self._steps_at_review
         self._steps_at_review = self._steps
         if measured := [
             solo_reports[machine] for machine in active_reports if solo_reports[machine].is_measured
@@ -157,42 +149,35 @@ class StepSummary:
                 self._max_speedup, 1 / min(measured, key=lambda report: report.whole).fraction
             )
             self._speed_up.limit = self._max_speedup
-        if not self._has_forecast and self._speed_up.whole:
-            self._forecast(active_reports)
-        if self._advice.for_slow_link and self._slow_reviews < SLOW_REVIEWS:
-            self._watch_link(costs)
+        if not self._has_forecast and reviewer.machines.period:
+            self._forecast(active_reports, is_current, reviewer)
 
-    def _forecast(self, active_reports: Reports) -> None:
-        period = max(report.period for report in active_reports.values())
+    def _forecast(self, reports: Reports, is_current: bool, reviewer: Reviewer) -> None:
+        """Logs the speed of the steps once it is steady, and the bottleneck of slow ones."""
         steps = self._steps - self._steady_since
-        shares_host = shares_kernel(active_reports)
+        shares_host = shares_kernel(reports)
         awaits_solo_step = shares_host and self._contention == 1 and steps < 2 * FIRST_SOLO_STEP
-        if not period or steps < FORECAST_STEPS or awaits_solo_step:
+        is_early = self._script_seconds + self._overhead_seconds < FORECAST_SECONDS
+        if (is_early and (steps < FORECAST_STEPS or awaits_solo_step)) or len(reports) < 2:
             return
         self._has_forecast = True
-        shared_work = min(report.shared_work for report in active_reports.values())
-        speed_up = (self._speed_up.whole + shared_work) / period
-        step = format_seconds(period)
-        if speed_up >= MIN_SPEEDUP:
-            LOG.info("forecast: %s, at %s per step", self._speed_up.ratio_in_words(speed_up), step)
+        period = reviewer.machines.period
+        if is_current:
+            shared_work = min(report.shared_work for report in reports.values())
+            speed_up = (self._speed_up.whole + shared_work) / period
+            efficiency = speed_up / self._max_speedup
+            gain = self._speed_up.ratio_in_words(speed_up)
+            text = f"forecast: {gain}, at {format_seconds(period)} per step"
         else:
-            log_warning(
-                "slow-rounds", "forecast: %s, at %s per step. Try a larger batch",
-                format_poor_speedup(min(speed_up, self._speed_up.limit)), step,
-            )  # fmt: skip
-
-    def _watch_link(self, costs: StepCosts) -> None:
-        seconds = costs.seconds(self._bits)
-        is_slow = seconds > MIN_GAIN * costs.seconds(LOCAL)
-        self._slow_reviews = self._slow_reviews + 1 if is_slow else 0
-        if self._slow_reviews == SLOW_REVIEWS:
-            log_warning(
-                "slow-rounds",
-                "the link adds %s to each step of %s, but the steps stay synchronous. A larger "
-                "batch would reduce this overhead. %s",
-                format_seconds(seconds - costs.step), format_seconds(costs.step),
-                self._advice.for_slow_link,
-            )  # fmt: skip
+            efficiency = min(script_seconds(reviewer.machines.steps).values()) / period
+            speed_up = efficiency * len(reports)  # At best.
+            text = f"a step takes {_step_in_words(period, 1 - efficiency)}"
+        if speed_up < MIN_SPEEDUP and is_current:
+            gain = format_poor_speedup(min(speed_up, self._speed_up.limit))
+            text = f"forecast: {gain}, at {format_seconds(period)} per step"
+        if efficiency < GOOD_EFFICIENCY or speed_up < MIN_SPEEDUP:
+            text = f"{text}. {reviewer.bottleneck(reports)}"
+        log_warning("slow-rounds", "%s", text, mild=speed_up >= MIN_SPEEDUP)
 
     def compare_data(self, frames: Frames) -> None:
         """Warns once if the checks in these frames show different data."""
@@ -204,22 +189,31 @@ class StepSummary:
                 "machines-differ",
                 "machines %s have different data, or read it in different orders, so their shares "
                 "do not add up to one machine's step. %s",
-                sorted(checksums), self._advice.for_other_data,
+                sorted(checksums), self._data_advice,
             )  # fmt: skip
 
     def log_end(self, sent: int, received: int) -> None:
-        """Logs the bytes sent and received, and the speedup of the shared steps."""
+        """Logs the bytes sent and received, the speed of the shared steps, and their widths."""
         if self._steps > 1:
-            gain = self._speed_up.in_words()
             LOG.info(
-                "finished %s synchronous steps: sent %s, received %s%s",
+                "finished %s synchronous steps: sent %s, received %s%s. Compression: %s",
                 f"{self._script_steps:,}", format_size(sent), format_size(received),
-                f". {gain}" if gain else "",
+                self._speed_in_words(), self.widths.status(),
             )  # fmt: skip
-        self._speed_up = SpeedUp()
-        self._latest_clock = None
-        self._max_speedup = 1.0
-        self._steps = 0
-        self._steps_at_review = 0
-        self._steady_since = 0
-        self._script_steps = 0
+        self._reset_training()
+
+    def _speed_in_words(self) -> str:
+        gain = self._speed_up.in_words()
+        if gain and self._doubtful_steps <= MAX_DOUBTFUL_SHARE * self._steps:
+            return f". {gain}"
+        if not self._samples:
+            return ""
+        seconds = self._script_seconds + self._overhead_seconds
+        step = _step_in_words(seconds / self._samples, self._overhead_seconds / seconds)
+        return f". A step took {step}"
+
+
+def _step_in_words(seconds: float, overhead_share: float) -> str:
+    return (
+        f"{format_seconds(seconds)}, {max(0.0, overhead_share):.0%} of it waiting and compressing"
+    )

@@ -99,7 +99,6 @@ class Connection(Protocol):
         is_relayed: whether the traffic crosses the link of a third machine, the listener.
         leads_to_listener: whether the other member runs on the listener's machine.
         trip: the round-trip time, in seconds.
-        host_delay: the seconds for which this machine's threads have recently waited to run.
         heard_at: when bytes have last arrived, or else when the connection was requested.
     """
 
@@ -107,7 +106,6 @@ class Connection(Protocol):
     is_relayed: bool
     leads_to_listener: bool
     trip: float
-    host_delay: float
     heard_at: float
 
     def send(self, message: Message) -> None:

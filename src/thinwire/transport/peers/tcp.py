@@ -31,8 +31,6 @@ PING_INTERVAL = 2.0
 SILENCE_TIMEOUT = 30.0
 """An idle connection sends a ping after `PING_INTERVAL` seconds. A connection that receives nothing
 for `SILENCE_TIMEOUT` seconds counts as broken."""
-HOST_DELAY_RATE = 1 / 8
-"""The weight of the latest wake-up in `host_delay`."""
 FIRST_RECORD = 1 << 14
 """The maximum size in bytes of a message's first record, which is the only one that gets copied."""
 REUSED_SIZES = range(1 << 17, 1 << 26)
@@ -73,7 +71,6 @@ class TcpConnection:
         self.is_relayed = False
         self.leads_to_listener = False
         self.trip = 0.0
-        self.host_delay = 0.0
         self.heard_at = REAL.monotonic()
         self._call = call
         self._traffic = traffic
@@ -149,9 +146,7 @@ class TcpConnection:
                 message, departed = queued
                 if departed >= idle_since and message is not _PING:
                     # Until this thread woke up, the message has waited for the host, not the link.
-                    woken_at = REAL.monotonic()
-                    self.host_delay += HOST_DELAY_RATE * (woken_at - departed - self.host_delay)
-                    ready_at = woken_at
+                    ready_at = REAL.monotonic()
                 self._write(stream, message, max(departed, ready_at))
                 idle_since = REAL.monotonic()
         # Keep receiving: closing a socket with unread bytes would discard the bytes in flight.

@@ -97,7 +97,7 @@ class SlowRounds:
         self._slowdown = self._slowdown.after(steps, seconds / steps, min(whole_step_seconds))
         if self._slowdown.is_proven and not (_may_drop(active) or self._has_warned):
             self._has_warned = True
-            self._slowdown.warn(_reports_in(active), KEEPS_MACHINES)
+            self._warn(KEEPS_MACHINES)
 
     def revised(
         self, assignment: Assignment, metadata: Metadata, work: Workload, now: float
@@ -128,11 +128,12 @@ class SlowRounds:
         cost = self._slowdown.cost_of_trial + untimed + transfer_seconds
         self.retry_at = now + seconds_to_retry(self._tries, cost)
         if self._slowdown.reviews:
-            self._slowdown.warn(
-                _reports_in(self._active_metadata),
-                who_trains(plan.active_machines, self._active_metadata),
-            )
+            self._warn(who_trains(plan.active_machines, self._active_metadata))
         self._slowdown = Slowdown()
+
+    def _warn(self, outcome: str) -> None:
+        reports = _reports_in(self._active_metadata)
+        self._slowdown.warn(len(reports), self._slowdown.likely_cause(reports), outcome)
 
     def _overhead(self) -> float:
         """Returns the seconds that the rounds have added to each step."""

@@ -15,6 +15,7 @@ from typing import Any
 from thinwire.base.ending import has_failed
 from thinwire.base.log import LOG
 from thinwire.base.platforms import STOP_SIGNALS
+from thinwire.base.warning import LOGGED
 from thinwire.coordination.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
@@ -139,6 +140,7 @@ class Reporter:
         status.taken += 1
         status.step_weight = weight
         status.left_out = self._counts.missed
+        status.warnings = {**LOGGED}
         self._count(optimizer, step_count)
         status.loss_sum, status.losses = self._losses.step_ends()
         # Only training with rounds is watched for divergence.

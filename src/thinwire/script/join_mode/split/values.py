@@ -24,10 +24,14 @@ SEARCHED_FRAMES = 3
 
 
 class LossValues:
-    """The scalars of one step's losses, keyed by their numbers from `LossGraph.places`."""
+    """The scalars of one step's losses, keyed by their numbers from `LossGraph.places`.
+
+    Attributes:
+        passes: the number of backward passes that the step has had.
+    """
 
     def __init__(self) -> None:
-        self._passes = 0
+        self.passes = 0
         # The scalars of all passes: as the script computed them, and as whole-batch estimates.
         self._local_values: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
         self._estimates: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
@@ -49,24 +53,24 @@ class LossValues:
             value = begin_read(local)
             self._local_values[place].append(value)
             self._estimates[place].append(value if estimate is local else begin_read(estimate))
-        self._passes += 1
+        self.passes += 1
 
     def means(self) -> dict[int, float]:
-        """Returns the mean of each scalar over this machine's passes."""
-        return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last_scalars}
+        """Returns the mean of each scalar over this machine's passes; the loss itself first."""
+        return {n: sum(map(float, self._estimates[n])) / self.passes for n in self._last_scalars}
 
     def write(self, means: Mapping[int, float]) -> None:
         """Overwrites the last pass's scalars, so that the means over all passes equal `means`."""
         for place in means.keys() & self._last_scalars.keys():
             earlier_sum = sum(map(float, self._local_values[place][:-1]))
-            last_value = self._passes * means[place] - earlier_sum
+            last_value = self.passes * means[place] - earlier_sum
             self._last_scalars[place].fill_(
                 last_value if math.isfinite(earlier_sum) else means[place]
             )
 
     def clear(self) -> None:
         """Discards the recorded scalars, to begin a new step."""
-        self._passes = 0
+        self.passes = 0
         self._local_values.clear()
         self._estimates.clear()
         self._last_scalars = {}

@@ -38,6 +38,7 @@ from thinwire.script.join_mode.synchronous.interrupt import InterruptHandler
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.join_mode.synchronous.support import (
+    asked_for,
     has_listener,
     refuse_if_asked,
     setting,
@@ -45,6 +46,8 @@ from thinwire.script.join_mode.synchronous.support import (
     why_unsupported,
 )
 from thinwire.sync.common.memory import compile_kernels
+from thinwire.sync.common.tolerance import why_intolerant
+from thinwire.sync.costs.admission import why_no_local_steps
 from thinwire.sync.membership.candidate import HAS_ROUNDS
 from thinwire.sync.membership.meeting import read_why_local
 from thinwire.sync.reducer.checksums import is_dense
@@ -98,7 +101,11 @@ class SynchronousStepping(Stepping):
             refuse_if_asked("its steps are not split")
             return False
         reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
-        if reason:
+        intolerance = why_intolerant([optimizer], models, data.splitter.has_class_loss)
+        why_alone = ""
+        if reason and intolerance and self._may_leave_to_one_machine(optimizer, number):
+            why_alone = f"{reason}. {why_no_local_steps(intolerance)}"
+        elif reason:
             self._local.explain(reason)
             return False
         session = self._session
@@ -114,22 +121,7 @@ class SynchronousStepping(Stepping):
         elif session.why_local or self._follower.rounds:
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
-            if own_ranks()[0] == 0:
-                compile_kernels(params_of(optimizer), setting("outer_on"))
-            # This must precede `arrive`, in which the reporter wraps the script's signal handlers.
-            interrupts = InterruptHandler(has_ranks=own_ranks()[1] > 1)
-            self._optimizer_registry.arrive(optimizer, number, models, is_synchronous=True)
-            assert self._optimizer_registry.reporter is not None
-            channel = launcher_channel()
-            assert channel is not None
-            tracker = self._optimizer_registry.reporter.tracker
-            session = SyncSession(data, channel, tracker, optimizer, interrupts, reason)
-            self._session = session
-            session.replica.scaler = self.scaler
-            if number:
-                steps_before = of_first_rank(partial(_steps_before, number), *own_ranks())
-                session.replica.skipped_optimizers = dict(steps_in(steps_before))
-            self._optimizer_registry.synchronous_steps = lambda: session.replica.steps
+            session = self._session = self._new_session(optimizer, number, models, reason)
         else:
             self._optimizer_registry.note_start(optimizer, number)
         passes = self._optimizer_registry.new.get(optimizer, self._follower.passes - 1)
@@ -140,7 +132,8 @@ class SynchronousStepping(Stepping):
         )
         self._follower.synchronize(optimizer, steps)
         first_step = self._first_steps.pop(optimizer, FirstStep())
-        session.stop_splitting(self._why_not_additive(optimizer, first_step, passes))
+        session.why_intolerant = intolerance
+        session.stop_splitting(why_alone or self._why_not_additive(optimizer, first_step, passes))
         is_unscaled = optimizer in self._unscaled
         steps.synchronize(
             optimizer, session, models, passes, first_step.marks, self.grad_results, is_unscaled
@@ -149,6 +142,36 @@ class SynchronousStepping(Stepping):
             del self._steps[optimizer]
             self._local.take_over(steps, optimizer, models)
         return True
+
+    def _new_session(
+        self, optimizer: Optimizer, number: int, models: list[nn.Module], why_local: str
+    ) -> SyncSession:
+        registry = self._optimizer_registry
+        if own_ranks()[0] == 0:
+            compile_kernels(params_of(optimizer), setting("outer_on"))
+        # This must precede `arrive`, in which the reporter wraps the script's signal handlers.
+        interrupts = InterruptHandler(has_ranks=own_ranks()[1] > 1)
+        registry.arrive(optimizer, number, models, is_synchronous=True)
+        assert registry.reporter is not None
+        channel = launcher_channel()
+        assert channel is not None
+        tracker = registry.reporter.tracker
+        session = SyncSession(self._data, channel, tracker, optimizer, interrupts, why_local)
+        session.replica.scaler = self.scaler
+        if number:
+            steps_before = of_first_rank(partial(_steps_before, number), *own_ranks())
+            session.replica.skipped_optimizers = dict(steps_in(steps_before))
+        registry.synchronous_steps = lambda: session.replica.steps
+        return session
+
+    def _may_leave_to_one_machine(self, optimizer: Optimizer, number: int) -> bool:
+        """Returns False if the user or the run's history has chosen local steps."""
+        if not self._has_listener or self._optimizer_registry.reporter is None or asked_for():
+            return False
+        if self._follower.rounds:
+            return False
+        reason, _ = of_first_rank(partial(_why_run_is_local, optimizer, number), *own_ranks())
+        return not reason
 
     def _why_not_additive(self, optimizer: Optimizer, first_step: FirstStep, passes: int) -> str:
         """Returns why an optimizer's first step shows that parts would not add up; or "".

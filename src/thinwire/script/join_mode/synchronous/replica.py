@@ -42,7 +42,7 @@ from thinwire.script.join_mode.optimizers.learned import (
 )
 from thinwire.script.join_mode.synchronous.support import setting
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.reducer.means import Means

@@ -72,7 +72,7 @@ from thinwire.script.join_mode.watch.advice import SEED_HINT
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.options import MachineOptions
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.choice import StepCosts, expected_overlap, factoring_seconds
+from thinwire.sync.costs.estimates import StepCosts, expected_overlap, factoring_seconds
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import is_wanted
 from thinwire.sync.membership.candidate import CatchUp
@@ -86,7 +86,6 @@ from thinwire.sync.reducer.means import Means
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.state.states import TrainingState, steps_in
 from thinwire.sync.stepper.stepper import Gradient, Stepper, StepperOptions
-from thinwire.sync.stepper.summary import Advice
 
 MAX_WHOLE_STEPS = 64
 MIN_WHOLE_STEPS = 12
@@ -95,7 +94,7 @@ MAX_WHOLE_SECONDS = 30.0
 
 The limit is `MAX_WHOLE_STEPS`, or `MIN_WHOLE_STEPS` if the steps take over `MAX_WHOLE_SECONDS`.
 """
-ADVICE = Advice(for_other_data=f"Copy the same data to all machines. {SEED_HINT}")
+DATA_ADVICE = f"Copy the same data to all machines. {SEED_HINT}"
 CHANGED_BEFORE_MEAN = (
     "at step %d the script changed its gradients before they were averaged, so the change was "
     "based only on this machine's part. This happens at a later optimizer's first step, and at "
@@ -176,6 +175,7 @@ class SyncSession:
         replica: the script's weights and optimizers.
         in_group: whether the machine's next exchange is with other machines.
         why_local: why the run takes local steps from now on; "" if it does not.
+        why_intolerant: see `TrainingEstimates`.
         has_trained: whether the script has taken a step that counts.
     """
 
@@ -200,6 +200,7 @@ class SyncSession:
         self.replica.step_estimates = self._estimates
         self.in_group = False
         self.why_local = why_local
+        self.why_intolerant = ""
         self.has_trained = False
         self._data = data
         self._channel = channel
@@ -258,7 +259,7 @@ class SyncSession:
         )
         options = StepperOptions(
             device=self._device,
-            advice=ADVICE,
+            data_advice=DATA_ADVICE,
             speed=machine.speed,
             log=machine.step_log(sum(p.numel() for p in training_in(optimizer))),
             averages_statistics=setting("buffers") != "local",
@@ -521,6 +522,7 @@ class SyncSession:
         is_counted = self._has_gradient and not self._data.step_sampler.is_idle(part.assigning_plan)
         divisor, scale = read_together([part.weight if is_counted else 0.0, self._loss_scale()])
         step = trained.steps()
+        losses = self._losses.means()
         gradient = Gradient(
             optimizer=trained.number,
             mean=trained.number,
@@ -530,11 +532,13 @@ class SyncSession:
             is_whole=part.fraction == 1,
             is_scaled=scale > 1,
             rates=_learning_rates(optimizer),
-            losses=(*self._losses.means().items(),),
+            losses=(*losses.items(),),
             loss_scale=1.0 if trained.is_unscaled else scale,
             statistics=self.replica.statistics(trained),
             label=label,
             has_stepped=self.has_trained and step > trained.first_step + 1,
+            loss_key=next(iter(losses), None),
+            loss_factor=self._losses.passes / scale,
         )
         while self._exchange(trained, optimizer, gradient):
             if self._drops.drops(trained, label):
@@ -729,6 +733,9 @@ class SyncSession:
     def bytes_on_link(self) -> Sequence[int]:
         return bytes_on_link()
 
+    def carries_state(self) -> bool:
+        return self._data.splitter.needs_steady_rows
+
     @property
     def _last_exchanges(self) -> list[int]:
         return self._stepper.last_exchanges if self._stepper else []
@@ -755,7 +762,9 @@ class SyncSession:
 
     def _estimates(self) -> TrainingEstimates:
         exchanges = max(1, len(self._last_exchanges))
-        return TrainingEstimates(self._first_step_seconds, self._steps_left(), exchanges)
+        return TrainingEstimates(
+            self._first_step_seconds, self._steps_left(), exchanges, self.why_intolerant
+        )
 
     def _costs(self, machines: int) -> StepCosts:
         entries = self._entries()
@@ -769,6 +778,11 @@ class SyncSession:
         round_time = round_seconds(entries, self._device)
         factoring = factoring_seconds(entries, self._device)
         return StepCosts(seconds, Wait(), entries, round_time, overlap, factoring)
+
+    def optimizer_steps(self, optimizer: Optimizer) -> None:
+        """Runs before an optimizer applies its gradients."""
+        if self._stepper is not None and self._stepper.probe is not None:
+            self._stepper.optimizer_steps([optimizer])
 
     # Between two steps.
 

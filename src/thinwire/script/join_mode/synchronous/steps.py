@@ -204,6 +204,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
                 if (rate := group.get("lr")) is not None:
                     self._saved_rates.append((group, rate))
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
+        self._session.optimizer_steps(optimizer)
         self._session.interrupts.is_updating = True
 
     def _must_skip(self, optimizer: Optimizer) -> bool:

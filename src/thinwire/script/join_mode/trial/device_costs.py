@@ -13,7 +13,7 @@ from thinwire.base.system import REAL
 from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.local_steps.worker.devices import GpuBudget
 from thinwire.sync.common.memory import needed_bytes
-from thinwire.sync.costs.choice import DEFAULT_MIN_BITS
+from thinwire.sync.costs.estimates import DEFAULT_MIN_BITS
 from thinwire.sync.gradients.widths import WIDTHS
 from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.mean import GradientMean

@@ -1,15 +1,14 @@
-"""Chooses the bits of a gradient's elements, or local steps, from the link and the step.
+"""Estimates the time of a step at each width, or with local steps, before any step is timed.
 
-4-bit gradients reach the same final loss as exact ones. Fewer bits are used only if clearly faster,
-and more bits if they cost little time, since the weights then stay closer to a single machine's.
+A group needs these estimates only to begin, to admit a machine, and to compare itself with local
+steps. It chooses its width by timing real steps; see width_search.py. `thinwire plan`
+uses the estimates, too.
 
-A *width* is a number of bits per gradient element, and a *body* is an encoded gradient. A *review*
-is an exchange in which the members report their timings; see membership/review.py.
+A *width* is a number of bits per gradient element, and a *body* is an encoded gradient.
 """
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 import torch
@@ -19,13 +18,12 @@ from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
 from thinwire.sync.gradients.partition import MAX_BUCKETS, MIN_BUCKET
-from thinwire.sync.gradients.widths import WIDTHS, gradient_bytes, is_low_rank
+from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, WIDTHS, gradient_bytes, is_low_rank
 
 LOCAL = 0
 """The width that stands for local steps."""
-SAFE_BITS = 4
-DEFAULT_MIN_BITS = 0.5
-"""A run takes fewer bits only if the user allows it, since they cost noticeably more loss."""
+DEFAULT_MIN_BITS = 1
+"""The width that most fine-tunings earn. It is assumed until a training has been measured."""
 FACTORING_ON_CPU = 6e-9
 FACTORING_ON_GPU = 2e-10
 """The seconds that low-rank factors add to a step for each element: on one core, and on a GPU."""
@@ -39,16 +37,10 @@ LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
 """The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
 STEPS_OF_ROUND = 8
-MIN_STEPS = 4
-"""The number of steps in a row that must call for another width before the width changes."""
 MIN_SAVED_SECONDS = 0.01
 """Fewer bits must also save this many seconds per step. Less may be the noise of a busy host."""
-MIN_RECOVERY = 1.5
-"""A run below four bits returns to more bits once its link has sped up by this factor."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of the time of a forward and a backward pass."""
-MIN_SLOW_SECONDS = 600.0
-"""The switch to local steps is final, so they must have been faster throughout this duration."""
 
 
 class HiddenTransfer(NamedTuple):
@@ -73,7 +65,8 @@ class StepCosts(NamedTuple):
         round: the seconds for which a round of local steps would compute.
         overlap: the part of the transfer that overlaps the backward pass.
         factoring: the seconds that low-rank factors would add to a step.
-        min_bits: the fewest bits that the user and the model's shapes allow.
+        min_bits: the fewest bits that the loss or the user, and the model's shapes, allow.
+        is_asked: whether the user has set a minimum, which allows widths beside `LADDER`.
     """
 
     step: float
@@ -83,6 +76,7 @@ class StepCosts(NamedTuple):
     overlap: HiddenTransfer = HiddenTransfer()
     factoring: float = 0.0
     min_bits: float = DEFAULT_MIN_BITS
+    is_asked: bool = False
 
     @property
     def load(self) -> float:
@@ -98,10 +92,10 @@ class StepCosts(NamedTuple):
         """Returns the seconds for which a gradient of the given width is on the link."""
         return self.link.per_byte * gradient_bytes(self.entries, bits)
 
-    def is_cheap(self, bits: float, slack: float = 1.0) -> bool:
+    def is_cheap(self, bits: float) -> bool:
         """Returns whether these bits add little time. A hidden transfer costs the host, too."""
         cheap_seconds = max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
-        return self.transfer(bits) <= self.transfer(self.safe_bits) + slack * cheap_seconds
+        return self.transfer(bits) <= self.transfer(self.safe_bits) + cheap_seconds
 
     def seconds(self, bits: float) -> float:
         """Returns the duration of a step at the given width, or of a local step for `LOCAL`."""
@@ -116,8 +110,9 @@ class StepCosts(NamedTuple):
 
     def seconds_by_width(self) -> dict[float, float]:
         """Returns the time of a step at `safe_bits`, and at each allowed width below that."""
-        safe_bits = self.safe_bits
-        return {bits: self.seconds(bits) for bits in WIDTHS if self.min_bits <= bits <= safe_bits}
+        widths = WIDTHS if self.is_asked else LADDER
+        allowed = (bits for bits in widths if self.min_bits <= bits <= self.safe_bits)
+        return {bits: self.seconds(bits) for bits in allowed}
 
 
 def factoring_seconds(entries: int, device: torch.device) -> float:
@@ -159,7 +154,7 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
     Example:
         >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (10_000, 300, 150, 50, 25, 10))
         >>> [best_bits(StepCosts(1.0, link, 10_000_000)) for link in links]
-        [8, 4, 2, 1, 0.5, 0]
+        [8, 4, 3, 1, 0, 0]
     """
     seconds = costs.seconds_by_width()
     fastest = min(seconds.values())
@@ -168,72 +163,6 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
     affordable = max(MIN_GAIN * fastest, fastest + MIN_SAVED_SECONDS)
     best = max(bits for bits in seconds if seconds[bits] <= affordable)
     return max(filter(costs.is_cheap, WIDTHS)) if best == costs.safe_bits else best
-
-
-class Choice(NamedTuple):
-    """The width of a group's next step, and the evidence for changing it.
-
-    Times are noisy, so a link near a limit would cross it again and again. But a run goes above
-    four bits only once, and undoes a drop below four bits only if the link has really changed. So
-    on a steady link the bits change at most twice.
-
-    Args:
-        bits: one of `WIDTHS`.
-        steps: the number of steps in a row that have called for another width.
-        slow_steps: the number of reviews in a row at which local steps were clearly faster.
-        slow_seconds: the total duration of the steps that those reviews cover.
-        may_rise: whether the run may still choose more than four bits.
-        load_at_fall: the `StepCosts.load` at which the width has last changed.
-    """
-
-    bits: float
-    steps: int = 0
-    slow_steps: int = 0
-    slow_seconds: float = 0.0
-    may_rise: bool = True
-    load_at_fall: float = math.inf
-
-    @property
-    def is_too_slow(self) -> bool:
-        """Whether the link has long been too slow for synchronous steps."""
-        return self.slow_steps >= 2 * MIN_STEPS and self.slow_seconds >= MIN_SLOW_SECONDS
-
-    def afresh(self) -> Choice:
-        """Returns the same width with the evidence cleared, for a group with other members."""
-        return self._replace(steps=0, slow_steps=0, slow_seconds=0.0)
-
-    def after_step(
-        self, costs: StepCosts, may_be_local: bool, seconds: float, is_host_busy: bool = False
-    ) -> Choice:
-        """Returns the choice after another review, which comes `seconds` after the last one.
-
-        On a busy host the link may only seem slow, and fewer than four bits would gain nothing.
-        """
-        best = best_bits(costs, may_be_local)
-        if is_host_busy:
-            best = max(best, costs.safe_bits)
-        choice = self.afresh()
-        if best == LOCAL:
-            slow_seconds = self.slow_seconds + seconds
-            choice = choice._replace(slow_steps=self.slow_steps + 1, slow_seconds=slow_seconds)
-            best = best_bits(costs, may_be_local=False)
-        bits = self._allowed(best, costs)
-        if bits == self.bits:
-            return choice
-        if self.steps + 1 < MIN_STEPS and self.bits >= costs.min_bits:
-            return choice._replace(steps=self.steps + 1)
-        return choice._replace(bits=bits, may_rise=False, load_at_fall=costs.load)
-
-    def _allowed(self, best: float, costs: StepCosts) -> float:
-        safe_bits = costs.safe_bits
-        has_recovered = MIN_RECOVERY * costs.load <= self.load_at_fall
-        if costs.min_bits <= self.bits < min(best, safe_bits) and not has_recovered:
-            return self.bits
-        if best < safe_bits or (self.may_rise and best > self.bits):
-            return best
-        # A width that was chosen as cheap is kept until it costs twice the limit.
-        keeps_width = self.bits > safe_bits and costs.is_cheap(self.bits, slack=2)
-        return self.bits if keeps_width else safe_bits
 
 
 def sizes_of_probe(entries: int) -> list[int]:

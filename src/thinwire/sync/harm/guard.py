@@ -1,0 +1,147 @@
+"""Decides from the measured harm how few bits a training tolerates.
+
+A run starts at a safe width, because harm in its first steps lasts. It earns a narrower width while
+the cost stays far below the limit, and gives it up as soon as the cost exceeds the limit. After
+each such failure it waits longer before it tries again.
+
+The *floor* is the narrowest width that the run may use, and a *reading* is the result of a probe;
+see probe.py. All members get the same readings, and so keep the same `Guard`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, is_low_rank
+from thinwire.sync.reducer.frames import HarmReading
+
+LIMIT = 0.015
+"""A width that costs more than this share of the loss is given up."""
+LIMIT_BELOW_ONE_BIT = 0.001
+"""Factors of a very low rank cost about ten times what a probe shows."""
+EARNED_BELOW: dict[float, dict[float, float]] = {
+    16: {8: 0.003},
+    8: {4: 0.003},
+    4: {3: 0.003, 1: 0.0015},
+    3: {1: 0.004},
+    1: {0.5: 0.0004},
+}
+"""For each width, the narrower ones that it earns, and the size of the readings that allows it."""
+MAX_ENERGY = 2.25
+"""Independent gradients have an energy of at most 1. With more, they cancel out in the mean, as the
+parts of a full batch do. Their rounding errors do not, and that needs more than the safe width."""
+FIRST_PATIENCE = 6
+PATIENCE_GROWTH = 4
+"""A width earns the next after so many steps, and each failure multiplies that number."""
+LONG_PATIENCE = 64
+"""The least patience with a job that is not of a tolerant kind, whose harm may show only later."""
+INTERVAL = 8
+"""Every step is probed after a change of the width and after an alarming reading, else one in 8."""
+SMOOTHING = 8
+MAX_READING = 6.0
+"""A reading counts with at most this multiple of the limit, so that one outlier changes nothing."""
+READINGS_OF_TRUST = 16
+
+
+class Guard(NamedTuple):
+    """The evidence about the harm of compression. Exchanges are named by their index in the group.
+
+    Args:
+        floor: the narrowest width that the training has earned.
+        asked_bits: the user's `--min-bits`, which replaces the floor; 0 without one.
+        is_tolerant_kind: whether the job is of a kind that bears noise; see common/tolerance.py.
+        layout: the `GradientInfo.layout` of the tensors that the evidence is about.
+        patience: the number of steps at one width after which it may earn a narrower one.
+        since: the first exchange at the present width.
+        readings: the number of readings at the present width.
+        cost: their running mean, as a share of the loss.
+        square: their running mean square. A stiff training shows in large readings of either sign.
+        energy: the running mean of the machines' summed `HarmReading.energy`.
+        is_alarmed: whether the last reading was above a limit.
+    """
+
+    floor: float = SAFE_BITS
+    asked_bits: float = 0.0
+    is_tolerant_kind: bool = False
+    layout: int = 0
+    patience: int = FIRST_PATIENCE
+    since: int = 0
+    readings: int = 0
+    cost: float = 0.0
+    square: float = 0.0
+    energy: float = 0.0
+    is_alarmed: bool = False
+
+    @property
+    def min_bits(self) -> float:
+        """The narrowest width that the run may use."""
+        return self.asked_bits or self.floor
+
+    @property
+    def trusts_low_rank(self) -> bool:
+        """Whether a training has earned low-rank factors, and has long kept them."""
+        return is_low_rank(self.floor) and self.readings >= READINGS_OF_TRUST
+
+    def is_probe_due(self, index: int) -> bool:
+        """Returns whether the members measure the residuals that precede an exchange."""
+        age = index - self.since
+        return age > 0 and (age <= FIRST_PATIENCE or self.is_alarmed or age % INTERVAL == 0)
+
+    def steps_to_earn(self, index: int) -> int:
+        """Returns the steps until the present width may earn a narrower one; 0 if it may now."""
+        patience = self.patience if self.is_tolerant_kind else max(self.patience, LONG_PATIENCE)
+        return 0 if self.asked_bits else max(0, self.since + patience + 1 - index)
+
+    def restarted(self, index: int) -> Guard:
+        """Returns the guard without its readings, for another width from an exchange on."""
+        return Guard(*self[: self._fields.index("since")], since=index)
+
+    def for_other_tensors(self, layout: int, index: int) -> Guard:
+        """Returns a new guard. Optimizers that take turns, as in a GAN, thus never earn a width."""
+        return Guard(asked_bits=self.asked_bits, layout=layout, since=index)
+
+    def after(self, readings: Collection[HarmReading], bits: float, index: int) -> Guard:
+        """Returns the guard after the members' readings of the probe before an exchange.
+
+        Args:
+            readings: one for each member that has computed a part of the step.
+            bits: the width that the group uses.
+            index: the exchange whose frames have carried the readings.
+        """
+        if index - 1 <= self.since:
+            return self  # The residuals were those of another width.
+        if not all(reading.is_known for reading in readings):
+            return self._replace(floor=max(self.floor, SAFE_BITS), readings=0, is_alarmed=False)
+        limit = LIMIT if bits >= 1 else LIMIT_BELOW_ONE_BIT
+        cost = math.fsum(reading.cost for reading in readings)
+        energy = math.fsum(reading.energy for reading in readings)
+        guard = self._with_reading(cost, min(energy, MAX_READING * MAX_ENERGY), limit)
+        if guard.energy > MAX_ENERGY and guard.readings >= SMOOTHING // 2:
+            return guard._raised_above(SAFE_BITS)
+        # The first readings count as if zeros had preceded them, so one alone proves nothing.
+        if guard.cost * min(1.0, guard.readings / SMOOTHING) > limit:
+            return guard._raised_above(bits)
+        if self.steps_to_earn(index) or guard.readings < FIRST_PATIENCE:
+            return guard
+        size = math.sqrt(guard.square)
+        earned = [width for width, most in EARNED_BELOW.get(bits, {}).items() if size < most]
+        return guard._replace(floor=min([guard.floor, *earned]))
+
+    def _with_reading(self, cost: float, energy: float, limit: float) -> Guard:
+        weight = 1 / min(self.readings + 1, SMOOTHING)
+        bounded = max(-MAX_READING * limit, min(cost, MAX_READING * limit))
+        return self._replace(
+            readings=self.readings + 1,
+            cost=self.cost + weight * (bounded - self.cost),
+            square=self.square + weight * (bounded**2 - self.square),
+            energy=self.energy + weight * (energy - self.energy),
+            is_alarmed=cost > limit or energy > MAX_ENERGY,
+        )
+
+    def _raised_above(self, bits: float) -> Guard:
+        floor = min((width for width in LADDER if width > bits), default=bits)
+        if floor <= self.floor:
+            return self
+        return self._replace(floor=floor, patience=PATIENCE_GROWTH * self.patience)

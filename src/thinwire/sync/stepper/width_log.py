@@ -1,0 +1,58 @@
+"""Counts the steps at each width and what compression has cost, and logs changes of the width."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+from thinwire.base.log import LOG
+from thinwire.coordination.machine.channel import CompressionStatus
+from thinwire.sync.gradients.widths import SAFE_BITS
+from thinwire.sync.harm.guard import Guard
+from thinwire.sync.reducer.frames import HarmReading
+
+
+class WidthLog:
+    """Follows the exchanges of one training."""
+
+    def __init__(self) -> None:
+        self._steps: Counter[float] = Counter()
+        self._logged_bits = 0.0
+        # A reading stands for the steps since the previous one.
+        self._unread_steps = 0
+        self._read_steps = 0
+        self._cost_sum = 0.0
+
+    def exchange_ends(self, bits: float, readings: Sequence[HarmReading], is_step: bool) -> None:
+        """Records an exchange; `is_step` unless it is a later one of the same step."""
+        if not self._logged_bits:
+            self._logged_bits = bits
+            LOG.info("the machines take synchronous steps with %g-bit gradients", bits)
+        self._steps[bits] += is_step
+        self._unread_steps += 1
+        if not readings:
+            return
+        if all(reading.is_known for reading in readings):
+            self._cost_sum += self._unread_steps * math.fsum(each.cost for each in readings)
+            self._read_steps += self._unread_steps
+        self._unread_steps = 0
+
+    def log_choice(self, bits: float, guard: Guard) -> None:
+        """Logs the width that the group has chosen, if it has changed."""
+        if bits == self._logged_bits:
+            return
+        reason = "which are as fast on this link"
+        if self._logged_bits < guard.min_bits:
+            reason = "as --min-bits asks" if guard.asked_bits else "since fewer may raise the loss"
+        elif bits < self._logged_bits:
+            reason = "which are faster on this link"
+            if bits < SAFE_BITS and not guard.asked_bits:
+                reason += ", and cost this job little"
+        LOG.info("switching to %g-bit gradients, %s", bits, reason)
+        self._logged_bits = bits
+
+    def status(self) -> CompressionStatus:
+        """Returns the steps at each width so far, and their mean cost."""
+        cost = max(0.0, self._cost_sum / self._read_steps) if self._read_steps else None
+        return CompressionStatus(dict(sorted((+self._steps).items(), reverse=True)), cost)
