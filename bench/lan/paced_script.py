@@ -5,9 +5,10 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
@@ -58,21 +59,29 @@ class Layer(nn.ParameterList):
 
 
 class PacedModel(nn.ModuleList):
-    """Spends a third of a pass's seconds on the forward pass, and the rest layer by layer."""
+    """Spends a third of a pass's seconds on the forward pass, and the rest layer by layer.
+
+    Attributes:
+        compute: takes the time of some kernels.
+        config: marks the model as pretrained, since the jobs that it plays are fine-tunings or
+            classifiers, which a run treats alike.
+    """
 
     def __init__(self, step: Step) -> None:
         super().__init__(Layer(round(step.tensors / LAYERS)) for _ in range(LAYERS))
         self.step = step
+        self.compute: Callable[[float], None] = time.sleep
+        self.config = SimpleNamespace(_name_or_path="paced")
 
     def forward(self, x: Tensor) -> Tensor:
         seconds, _, passes, fixed, *_ = self.step
         share = fixed + (1 - fixed) * len(x) * passes / BATCH
         third = seconds / passes * share / 3 if self.training else 0.0
-        time.sleep(third)
+        self.compute(third)
         for layer in self:
             y = nn.functional.linear(x, layer.weight())
             if third:
-                y.register_hook(lambda _: time.sleep(2 * third / LAYERS))
+                y.register_hook(lambda _: self.compute(2 * third / LAYERS))
             x = x + y.tanh() / LAYERS
         return x
 
@@ -138,12 +147,12 @@ def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
 
 def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
     """Returns the seconds and the bytes of a step in the second half, and the fall of the loss."""
+    torch.manual_seed(seed)
+    model = PacedModel(step)
     if step.scale and "THINWIRE_MACHINE" in os.environ:
         from bench.lan import gpu_time
 
-        gpu_time.charge(step.scale)
-    torch.manual_seed(seed)
-    model = PacedModel(step)
+        gpu_time.emulate(model, step.scale)
     rows = torch.randn(BATCH * steps, WIDTH)
     held_out = torch.randn(1024, WIDTH)
     with torch.no_grad():

@@ -192,12 +192,16 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
 
 
 SLOWS_DOWN = """
-from thinwire.sync.costs import admission, choice
+from thinwire.sync.costs import admission
+from thinwire.sync.membership.review import Reviewer
 
-choice.Choice.after_step = lambda self, *_: self._replace(steps=self.steps + 1)
-choice.Choice.is_too_slow = property(lambda self: self.steps > 9)
+search = Reviewer._search
+def search_or_fall_back(self, group, *arguments):
+    if group.index > 9:
+        self._member.fall_back("the link has become slow")
+    return search(self, group, *arguments)
+Reviewer._search = search_or_fall_back
 admission.is_too_slow = lambda _: False
-admission.dispensable_member = lambda _: None
 """
 
 

@@ -29,10 +29,12 @@ class LossFall:
 
     Attributes:
         is_over: whether the warning has been logged or ruled out.
+        is_found: whether it has been logged.
     """
 
     def __init__(self) -> None:
         self.is_over = False
+        self.is_found = False
         self._first: float | None = None
         self._sum = 0.0
         self._steps = 0
@@ -59,6 +61,7 @@ class LossFall:
             self.is_over = True
         elif DEEP_FALL * mean <= self._first:
             self.is_over = True
+            self.is_found = True
             log_warning(
                 "precise-regression",
                 "the training loss has fallen from %.3g to %.3g. If its last digits matter, as in "
@@ -80,6 +83,10 @@ class LossWatch:
     def is_over(self) -> bool:
         """Whether both checks have finished, so that no further losses are needed."""
         return self._fall.is_over and self._rise.is_found
+
+    def has_warned(self) -> bool:
+        """Returns whether either check has found a sign that local steps harm the training."""
+        return self._fall.is_found or self._rise.is_found
 
     def training_begins(self) -> None:
         """Forgets the first and the best loss, since a new optimizer may train another model."""

@@ -94,7 +94,7 @@ class SplitData(Data):
                     if self._epoch
                     else Slot(0, later)
                 )
-                select, plan = self.step_sampler.assign(cut, slot)
+                select, plan = self.step_sampler.assign(cut, slot, cut.unit == "micro-batch")
                 self._loaded[later] = select(cut.items), plan
         items, self._plan = self._loaded.pop(step)
         self.assigned = Counter((step, item) for item in items)

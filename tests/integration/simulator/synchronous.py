@@ -91,7 +91,7 @@ class SynchronousScript(Script):
         self._has_just_caught_up = False
         self._samples: deque[StepSample] = deque(maxlen=20)
         self._reading: HarmReading | None = None
-        self._computed_at = 0.0
+        self._computed = 0, 0.0, 0.0
 
     def run(self) -> int:
         scenario = self._scenario
@@ -165,16 +165,16 @@ class SynchronousScript(Script):
         self._tracker.trains("", is_alone=self.sync.group is None)
 
     def _compute(self) -> None:
-        """Computes this machine's part, and times it together with the exchange before it."""
+        """Computes this machine's part, and completes the sample of the previous step."""
         scheduler = self.process.node.scheduler
         began = scheduler.now
-        self._machine.compute_step(self.process, self._fraction)
         if self.last_exchange is None:
             self._samples.clear()
         else:
-            times = scheduler.now - began, began - self._computed_at
-            self._samples.append(StepSample(self.last_exchange[1], self.windows.plan, *times))
-        self._computed_at = scheduler.now
+            plan, seconds, ended = self._computed
+            self._samples.append(StepSample(self.last_exchange[1], plan, seconds, began - ended))
+        self._machine.compute_step(self.process, self._fraction)
+        self._computed = self.windows.plan, scheduler.now - began, scheduler.now
 
     def _swap_notes(self) -> None:
         """Most steps have none. In some, the scripts differ in their notes' count or topic."""

@@ -27,7 +27,7 @@ def assert_each_sample_is_taken_once(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("seconds", "window", "mbit", "least"),
     [
-        ((1, 1), 3, 200, 1.45),  # One machine keeps two of the three micro-batches.
+        ((1, 1), 3, 200, 1.85),  # The machines take the third micro-batch in turns.
         ((1, 3), 8, 200, 1.25),
         ((1, 2, 2), 8, 10, 1.7),
         ((1, 4), 2, 200, 0.9),

@@ -1,7 +1,8 @@
 """Synchronous steps: all members hold one model, with each sample once, whatever happens."""
 
 from collections import Counter
-from itertools import groupby, product
+from itertools import product
+from statistics import mode
 
 import pytest
 import torch
@@ -68,19 +69,54 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
     assert 100 * 4 / seconds_of(cluster) > least
 
 
-@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (110, 2), (45, 1), (15, 0.5)])
-def test_the_link_decides_the_bits(mbit, bits) -> None:
-    sync = "gradients" if bits < 1 else "auto"  # At that speed, local steps would be faster.
-    cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30, sync=sync)
-    assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
+@pytest.mark.parametrize(
+    ("mbit", "tolerated", "bits"),
+    [
+        (2000, 0.5, 4),
+        (200, 0.5, 1),
+        (45, 0.5, 0.5),
+        (45, 1, 1),
+        (110, 3, 3),
+        (110, 4, 4),
+        (500, 8, 8),
+    ],
+)
+def test_the_link_chooses_among_the_bits_that_the_loss_allows(mbit, tolerated, bits) -> None:
+    steps = 160 if tolerated > 1 else 60
+    cluster = run_of(
+        *[Hardware(mbit, 4)] * 2, steps=steps, sync="gradients", tolerated_bits=tolerated
+    )
+    first, second = scripts_of(cluster)
+    assert first.bits == second.bits
+    assert first.bits[:4] == [4] * 4
+    assert mode(first.bits) == bits
+    assert sum(each < tolerated for each in first.bits) <= 10
 
 
 @pytest.mark.parametrize("min_bits", [0.25, 2, 8])
-def test_the_users_minimum_limits_the_bits(min_bits) -> None:
-    cluster = run_of(*[Hardware(5, 4)] * 2, steps=12, sync="gradients", min_bits=min_bits)
+def test_the_users_minimum_replaces_the_guard(min_bits) -> None:
+    machines = [Hardware(5, 4)] * 2
+    cluster = run_of(*machines, steps=50, sync="gradients", min_bits=min_bits, tolerated_bits=16)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert first.bits == [4 if min_bits < 2 else min_bits] * 4 + [min_bits] * 8
+    assert min(first.bits) == mode(first.bits) == min_bits
+
+
+def test_a_link_that_is_too_slow_for_the_necessary_bits_leaves_one_machine() -> None:
+    cluster = run_of(*[Hardware(20, 4)] * 2, steps=400, tolerated_bits=4)
+    check(cluster)
+    first, _ = scripts_of(cluster)
+    assert set(first.bits) == {4}
+    assert not first.sync.why_local
+    assert "Fewer than 4 bits could raise this job's loss" in str(cluster.timeline)
+    assert seconds_of(cluster) < 1.06 * 400 * 4
+
+
+def test_a_job_that_bears_no_noise_takes_no_local_steps_on_a_slow_link() -> None:
+    cluster = run_of(Hardware(3, 4), Hardware(3, 4), tolerated_bits=4)
+    first, _ = scripts_of(cluster)
+    assert (first.step, first.bits, first.sync.why_local) == (100, [], "")
+    assert "Local steps could raise the loss, since it is a precise" in str(cluster.timeline)
 
 
 def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:
@@ -93,7 +129,7 @@ def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None
 def test_a_slow_link_gets_local_steps_at_once() -> None:
     cluster = run_of(Hardware(3, 4), Hardware(3, 4))
     for machine in cluster.machines:
-        assert machine.scripts[-1].sync.why_local.startswith("even 0.5-bit gradients would add")
+        assert machine.scripts[-1].sync.why_local.startswith("even 1-bit gradients would add")
         assert machine.scripts[-1].step == 0
 
 
@@ -102,7 +138,7 @@ def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> No
     slow = Fault("slow link", 1, step=20, seconds=3600)
     cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,), min_bits=2)
     first, second = (machine.scripts[-1] for machine in cluster.machines)
-    assert [bits for bits, _ in groupby(first.bits)] == [4, 3]
+    assert first.bits[0] > mode(first.bits)
     assert first.sync.why_local == second.sync.why_local != ""
     assert first.step == second.step
     assert seconds_of(cluster) > 600
@@ -125,13 +161,13 @@ def slowed_by_the_exchange(steps: int, sync: str = "auto") -> Cluster:
 
 
 def test_a_run_that_is_slower_than_one_machine_drops_to_one_and_tries_again() -> None:
-    cluster = slowed_by_the_exchange(steps=300)
+    cluster = slowed_by_the_exchange(steps=700)
     check(cluster)
     first, _ = scripts_of(cluster)
     assert "2 machines are slower than one for this job (0.8" in str(cluster.timeline)
     # It has tried twice, each time for less than a minute.
     assert 50 < len(first.bits) < 100
-    assert seconds_of(cluster) < 1.07 * 300
+    assert seconds_of(cluster) < 1.05 * 700
 
 
 def test_a_run_with_sync_gradients_keeps_its_machines_and_warns() -> None:
@@ -161,15 +197,17 @@ def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["departure", "failed call"])
-@pytest.mark.parametrize("step", [5, 7], ids=["amid", "last"])
+@pytest.mark.parametrize("step", [6, 8], ids=["amid", "last"])
 @pytest.mark.parametrize("mbit", [1000, 20], ids=["dense", "low rank"])
 @pytest.mark.in_ci("dense-last-departure", "dense-amid-failed call", "low rank-amid-departure")
 def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step, mbit) -> None:
     # From its last low-rank step on, a machine sends only eight messages.
-    for message in range(8 if (step, mbit) == (7, 20) else 10):
+    for message in range(8 if (step, mbit) == (8, 20) else 10):
         fault = Fault(kind, 2, step, message, "writes")
         machines = [Hardware(mbit, 4, latency) for latency in (0.0, 0.02, 0.0)]
-        cluster = run_of(*machines, steps=8, faults=(fault,), sync="gradients")
+        cluster = run_of(
+            *machines, steps=9, faults=(fault,), sync="gradients", min_bits=4 if mbit > 20 else 1
+        )
         assert (scripts_of(cluster)[0].bits[-1] < 2) == (mbit == 20)
         check(cluster)
         first, *others = scripts_of(cluster)[: 2 if kind == "departure" else 3]
@@ -182,7 +220,7 @@ def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step,
 @pytest.mark.parametrize(("reachable", "gradients"), [(4, 1.5), (3, 1.5), (2, 2.0), (1, 3.0)])
 def test_machines_that_cannot_connect_own_no_shard(reachable, gradients) -> None:
     machines = (Hardware(1000, 8, is_reachable=number < reachable) for number in range(4))
-    cluster = run_of(*machines, steps=12)
+    cluster = run_of(*machines, steps=12, min_bits=4)
     check(cluster)
     first = scripts_of(cluster)[0]
     sent = cluster.machines[0].link.sent - first.link_at_first_step.sent
@@ -206,17 +244,17 @@ def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
 
 @pytest.mark.slow
 def test_bad_spells_cost_bits_only_while_they_last() -> None:
-    spells = BadSpells(every=400, seconds=240, slowdown=30)
-    cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=340)
+    spells = BadSpells(every=400, seconds=240, slowdown=100)
+    cluster = run_of(Hardware(2000, 4), Hardware(2000, 4, bad_spells=spells), steps=400)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert [bits for bits, _ in groupby(first.bits)] == [4, 0.5, 4]
-    assert first.step == 340
+    assert [mode(first.bits[at : at + 20]) for at in (150, 240, 330)] == [4, 0.5, 4]
+    assert first.step == 400
 
 
 def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:
     stalls = tuple(Fault("hang", step % 2, step, seconds=12) for step in range(5, 45, 3))
-    cluster = run_of(Hardware(500, 4), Hardware(500, 4), steps=50, faults=stalls)
+    cluster = run_of(Hardware(2000, 4), Hardware(2000, 4), steps=50, faults=stalls)
     assert set(scripts_of(cluster)[0].bits) == {4}
 
 
@@ -254,7 +292,7 @@ def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit) -> N
 def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
     slow = Fault("slow steps", 1, step=10, seconds=20)
     cluster = run_of(
-        Hardware(1000, 0.5), Hardware(1000, 0.5), steps=700, straggler=1, faults=(slow,)
+        Hardware(1000, 0.5), Hardware(1000, 0.5), steps=1500, straggler=1, faults=(slow,)
     )
     check(cluster)
     assert "machine 1 is slow" in str(cluster.timeline)

@@ -17,9 +17,10 @@ from thinwire.algorithm.default_method import (
     orthogonalize,
 )
 from thinwire.coordination.plans import planner, ratio, slowdown, streak
-from thinwire.sync.costs import choice, link
+from thinwire.sync.costs import estimates, width_search
 from thinwire.sync.gradients import layout, partition, tiles, widths
 from thinwire.sync.group import quorum
+from thinwire.sync.harm import guard
 from thinwire.sync.membership import decisions, review
 from thinwire.sync.reducer import skips
 from thinwire.sync.state import repair, writer
@@ -58,7 +59,7 @@ QUOTED = {
         f"or {1000 * ratio.NOISE_SECONDS:g} ms per step",
     ],
     "concepts/low-rank-gradients": [
-        f"down to {choice.DEFAULT_MIN_BITS} bits",
+        f"down to {min(widths.LADDER)} bits",
         f"with {widths.FACTOR_BITS} bits per number",
         f"at least {layout.MIN_TABLE_ROWS:,} rows",
         f"a side below {layout.MIN_SIDE} |",
@@ -67,18 +68,18 @@ QUOTED = {
         f"The first {widths.DENSE_STEPS} steps",
     ],
     "concepts/synchronous-steps": [
-        f"over {100 * (choice.MIN_GAIN - 1):g}% longer than a local step",
-        f"Compared with {choice.SAFE_BITS} bits,",
-        f"add at most {100 * choice.LITTLE_SHARE:g}% of a step",
-        f"or {1000 * choice.LITTLE_SECONDS:g} ms |",
-        f"after {choice.MIN_STEPS} consecutive steps",
-        f"save over {1000 * choice.MIN_SAVED_SECONDS:g} ms",
-        f"its link is {choice.MIN_RECOVERY:g} times as fast",
-        f"too slow for {choice.MIN_SLOW_SECONDS / 60:g} minutes",
-        f"last {link.KEPT_SECONDS:g} seconds, or in the last {link.KEPT_TIMES} exchanges",
+        f"starts with {widths.SAFE_BITS} bits",
+        f"over {100 * guard.LIMIT:g}% of the loss",
+        f"over {100 * guard.LIMIT_BELOW_ONE_BIT:g}%",
+        f"every {guard.INTERVAL}th step",
+        f"after {guard.FIRST_PATIENCE + 2} steps",
+        f"for {guard.LONG_PATIENCE} steps",
+        f"saves {100 * width_search.MARGIN_SHARE:g}% of a step",
+        f"over {100 * (estimates.MIN_GAIN - 1):g}% longer than a local step",
+        f"too slow for {review.MIN_SLOW_SECONDS / 60:g} minutes",
         f"at most {partition.MAX_BUCKET / 1e6:g}M entries",
         f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
-        f"every review for {slowdown.MIN_SECONDS:g} seconds",
+        f"for {slowdown.MIN_SECONDS:g} seconds",
         f"over {100 * (slowdown.MIN_SLOWDOWN - 1):g}% slower",
         f"asks again after {slowdown.FIRST_RETRY:g} seconds",
         f"over {100 * slowdown.RETRY_SHARE:g}% of the others' time",

@@ -2,16 +2,17 @@
 
 import random
 from statistics import fmean
+from types import SimpleNamespace
 
 import pytest
 
 from thinwire.algorithm.step_report import StepReport
-from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.sync.costs.contention import first_solo_step, solo_step_role, whole_steps_alone
-from thinwire.sync.costs.estimates import StepCosts
+from thinwire.sync.costs.machine_search import MachineSearch
+from thinwire.sync.costs.width_search import WidthSearch
 from thinwire.sync.reducer.frames import Report
-from thinwire.sync.stepper.summary import Advice, StepSummary
+from thinwire.sync.stepper.summary import StepSummary
 
 
 def report(host, fraction=1 / 3, whole=3.0, **more):
@@ -65,13 +66,14 @@ def test_one_measurement_holds_for_all_machines_on_its_kernel() -> None:
 
 
 def test_the_correction_of_three_machines_also_covers_their_earlier_steps() -> None:
-    summary = StepSummary(StepTimes(), Advice())
+    summary = StepSummary(StepTimes(), "")
+    reviewer = SimpleNamespace(widths=WidthSearch(4), machines=MachineSearch())
     reports = {machine: report(1) for machine in range(3)}
     for step in range(31):
         summary.step_ends(float(step))
         if step == 30:
             reports[0] = report(1, contention=0.5, solo_steps=1)
-        summary.review_ends(reports, 0, StepCosts(1.0, Wait(), 1))
+        summary.review_ends(reports, 0, reviewer)
     _, seconds, alone, _ = summary.span()
     assert alone / seconds == pytest.approx(1.5)
 

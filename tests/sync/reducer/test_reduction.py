@@ -13,10 +13,12 @@ from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     GradientInfo,
+    HarmReading,
     Orders,
     Report,
     StepFrame,
     StepHeader,
+    StepSample,
     read_frame,
 )
 from thinwire.sync.reducer.mean import GradientMean
@@ -102,11 +104,15 @@ def test_a_frame_reads_back_with_and_without_its_extras() -> None:
         7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, joined_at=1, passes=9
     )
     steady = StepHeader(info, BatchLabel((0, 8), 1, 8, may_drop=True))
-    review = steady._replace(report=Report(period=0.5, host=9), orders=Orders(stop=True))
+    samples = [StepSample(3, 1, 0.5, 0.25)]
+    review = steady._replace(
+        report=Report(samples=samples, host=9), orders=Orders(stop=True), harm=HarmReading(0.25)
+    )
     frames = [StepFrame(header, b"abcd") for header in (steady, review)]
     first, second = (read_frame(each.to_bytes(), 1, each) for each in frames)
     assert first == frames[0]
-    assert (second.header.report.period, second.header.orders) == (0.5, review.orders)
+    assert second.header.report.samples == samples
+    assert (second.header.orders, second.header.harm) == (review.orders, review.harm)
     assert len(frames[0].to_bytes()) < 200
 
 

@@ -14,7 +14,6 @@ from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.local_steps.simulate.plan import USUAL_STEPS, Job
 from thinwire.local_steps.simulate.plan_auto import link_to_store
 from thinwire.sync.costs.estimates import (
-    DEFAULT_MIN_BITS,
     LOCAL,
     StepCosts,
     best_bits,
@@ -66,7 +65,7 @@ def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
     bits: float = LOCAL
     if not local_trial.why_local:
         costs = _step_costs(job, local_trial, coding)
-        bits = best_bits(costs)
+        bits = best_bits(costs, may_be_local=not local_trial.why_intolerant)
     if bits == LOCAL:
         waiting = joined_plan(job, "listener")[0].seconds / job.steps - computing
         compressing = 0.0
@@ -91,7 +90,8 @@ def _step_costs(job: Job, local_trial: TrialResult, coding: dict[float, float]) 
         link=expected_wait(link_to_store(job), job.workers),
         entries=entries,
         overlap=expected_overlap(last_pass, entries),
-        factoring=max(0.0, coding[DEFAULT_MIN_BITS] - coding[SAFE_BITS]),
+        factoring=max(0.0, coding[min(1, local_trial.min_bits)] - coding[SAFE_BITS]),
+        min_bits=local_trial.min_bits,
     )
 
 

@@ -24,6 +24,7 @@ from thinwire.cli.plan.forecasts import LINKS, RunForecast, forecast_run
 from thinwire.cli.plan.trial import MeasuredHost, run_trial, run_trials
 from thinwire.cli.shells import command_line
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, TrialResult
+from thinwire.sync.gradients.widths import format_width
 
 WIDTH = 78
 TASK = "timing the command"
@@ -132,7 +133,12 @@ def _facts(trial: TrialResult) -> dict[str, str]:
         "splits": split,
         "step": ", ".join(times),
         "memory": _memory(trial),
-    }
+    } | ({} if trial.why_alone or trial.why_local else {"tolerates": _tolerance(trial)})
+
+
+def _tolerance(trial: TrialResult) -> str:
+    local_steps = "but no local steps" if trial.why_intolerant else "and local steps"
+    return f"{format_width(trial.min_bits)} per gradient element in its first steps, {local_steps}"
 
 
 def _memory(result: TrialResult) -> str:

@@ -166,10 +166,11 @@ class CompressionStatus(NamedTuple):
             >>> print(CompressionStatus({4: 12, 1: 1200}, 0.0031))
             12 steps at 4 bits, 1,200 at 1 bit; estimated cost: 0.3% of the loss
         """
-        widths = ", ".join(
-            f"{steps:,}{' steps' * (index == 0)} at {bits:g} bit{'s' * (bits != 1)}"
-            for index, (bits, steps) in enumerate(self.steps.items())
-        )
+        counts = [f"{steps:,}" for steps in self.steps.values()]
+        if counts:
+            counts[0] += " step" if counts[0] == "1" else " steps"
+        names = (f"{bits:g} bit{'' if bits == 1 else 's'}" for bits in self.steps)
+        widths = ", ".join(f"{count} at {name}" for count, name in zip(counts, names, strict=True))
         if self.cost is None:
             return f"{widths}; their cost could not be measured"
         share = f"{self.cost:.1%}" if self.cost >= 0.001 else "under 0.1%"

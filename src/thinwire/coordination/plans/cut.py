@@ -110,10 +110,11 @@ class Cut(NamedTuple):
         """
         return [len(self.taken(shares, m, self.items)) if n else 0 for m, n in enumerate(shares)]
 
-    def taken(self, shares: Sequence[int], machine: int, items: int) -> list[int]:
+    def taken(self, shares: Sequence[int], machine: int, items: int, turn: int = 0) -> list[int]:
         """Returns the ascending indices that a machine takes from a step with `items` items.
 
         They are the same in every step, since a model may carry a state for each row of a batch.
+        Only another `turn` gives the remainder of an uneven division to other machines.
         A sampler may sort a batch by length or class, so they are spread over the whole batch.
 
         Example:
@@ -121,15 +122,18 @@ class Cut(NamedTuple):
             [[0, 3, 4, 7], [1, 2, 5, 6]]
             >>> [Cut("sample", 6, 2, 2).taken((1, 1), machine, 6) for machine in (0, 1)]
             [[2, 3], [0, 1, 4, 5]]
+            >>> [Cut("micro-batch", 3).taken((1, 1), 0, 3, turn) for turn in range(3)]
+            [[1], [0, 2], [1]]
         """
         size = 1 if items % self.multiple else self.multiple
-        bundles = _interleaved(items // size, tuple(shares), machine, self.least // size)
+        turn %= sum(shares)
+        bundles = _interleaved(items // size, tuple(shares), machine, self.least // size, turn)
         return [bundle * size + index for bundle in bundles for index in range(size)]
 
 
 @lru_cache(64)
 def _interleaved(
-    items: int, shares: tuple[int, ...], machine: int, min_items: int
+    items: int, shares: tuple[int, ...], machine: int, min_items: int, step: int
 ) -> tuple[int, ...]:
     """Returns as many indices as `assigned_indices` gives a machine, at even distances."""
     active_machines = [m for m, share in enumerate(shares) if share]
@@ -137,7 +141,7 @@ def _interleaved(
         return tuple(assigned_indices(items, shares, machine, least=min_items))
     turns = []
     for active_machine in active_machines:
-        count = len(assigned_indices(items, shares, active_machine, least=min_items))
+        count = len(assigned_indices(items, shares, active_machine, step, min_items))
         for turn in range(count):
             # Machines with equal counts alternate in going first, so none always gets the longest.
             precedence = -active_machine if turn % 2 else active_machine

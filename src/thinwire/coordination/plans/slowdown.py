@@ -29,7 +29,7 @@ MIN_TRIAL_COST = 6.0
 FIRST_RETRY = 30.0
 MAX_RETRY = 3600.0
 """A standby machine is tried again after `FIRST_RETRY` seconds, doubling up to `MAX_RETRY`."""
-RETRY_SHARE = 0.05
+RETRY_SHARE = 0.02
 """The fraction of the other machines' time that retries of a standby machine may cost."""
 TRIAL_SHARE = 0.005
 """The fraction of a run's time that the trials of one width, or of fewer machines, may cost."""
@@ -118,7 +118,7 @@ def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
 
     Example:
         >>> seconds_to_retry(1), seconds_to_retry(3), seconds_to_retry(1, cost=10)
-        (30.0, 120.0, 200.0)
+        (30.0, 120.0, 500.0)
     """
     return max(min(FIRST_RETRY * 2.0 ** min(tries - 1, 16), MAX_RETRY), cost / RETRY_SHARE)
 

@@ -55,10 +55,13 @@ class StepSampler:
         started_plans = [plan for plan in self.plans if (plan.epoch, plan.at) <= (epoch, at)]
         return started_plans[-1] if started_plans else self.plans[0]
 
-    def assign(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
+    def assign(
+        self, cut: Cut, slot: Slot, rotates: bool = False
+    ) -> tuple[Callable[[int], list[int]], Plan]:
         """Returns a function from a slot's size to this machine's indices, and the slot's plan.
 
         The function can be pickled, since only a loader worker knows the size of a stream's batch.
+        If the division is uneven and `rotates` is set, the machines take its remainder in turns.
         """
         self.cut = cut
         self._furthest = max(self._furthest or slot, slot)
@@ -69,7 +72,7 @@ class StepSampler:
         if self.machine not in plan.members and not self.skims:
             # A newcomer's optimizer warms up on a part about as large as its future share.
             shares[self.machine] = math.ceil(sum(shares) / len(plan.active_machines))
-        return partial(cut.taken, shares, self.machine), plan
+        return partial(cut.taken, shares, self.machine, turn=slot.at * rotates), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:
         """Returns `plan` if it is one of the run's plans, and otherwise the newest plan.

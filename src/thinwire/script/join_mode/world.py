@@ -121,7 +121,9 @@ class JoinedWorld(World):
             data.splitter.on_part = RankQuestions(
                 self.optimizer_registry, channel, self.script_steps
             ).part_begins
-        self._trial = Trial(data, self._with_reasons) if held_output() else None
+        self._trial: Trial | None = None
+        if held_output():
+            self._trial = Trial(data, self._with_reasons, lambda: self.synchronous.session)
         self._optimizers = 0
         self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
@@ -368,7 +370,10 @@ class JoinedWorld(World):
             why_alone = "no torch DataLoader gives the steps batches that could be divided"
         total_steps = self.reporter.tracker.status.steps if self.reporter else 0
         return result._replace(
-            why_alone=why_alone, why_local=self.local.why_local, total_steps=total_steps
+            why_alone=why_alone,
+            why_local=self.local.why_local,
+            total_steps=total_steps,
+            why_intolerant=session.why_intolerant if session else "",
         )
 
     def before_step(self, rounds: ScriptRounds) -> bool:

@@ -17,6 +17,7 @@ from thinwire.algorithm import waits
 from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
+from thinwire.sync.costs.width_search import MARGIN_SECONDS, MARGIN_SHARE
 from thinwire.sync.gradients.partition import MAX_BUCKETS, MIN_BUCKET
 from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, WIDTHS, gradient_bytes, is_low_rank
 
@@ -28,17 +29,17 @@ FACTORING_ON_CPU = 6e-9
 FACTORING_ON_GPU = 2e-10
 """The seconds that low-rank factors add to a step for each element: on one core, and on a GPU."""
 MAX_FACTORING_THREADS = 4
+SMALL_GRADIENT = 1 << 16
+"""Up to this many elements, a gradient may have more than the safe number of bits."""
 LITTLE_SHARE = 0.01
 LITTLE_SECONDS = 0.002
 """More bits count as cheap if they add at most this fraction of a step, or this many seconds."""
 MIN_GAIN = 1.15
-"""Fewer bits, and then local steps, are used only if the more exact way is this much slower."""
+"""Local steps are used only if synchronous ones are this much slower."""
 LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
 """The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
 STEPS_OF_ROUND = 8
-MIN_SAVED_SECONDS = 0.01
-"""Fewer bits must also save this many seconds per step. Less may be the noise of a busy host."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of the time of a forward and a backward pass."""
 
@@ -154,15 +155,16 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
     Example:
         >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (10_000, 300, 150, 50, 25, 10))
         >>> [best_bits(StepCosts(1.0, link, 10_000_000)) for link in links]
-        [8, 4, 3, 1, 0, 0]
+        [4, 4, 3, 1, 0, 0]
     """
     seconds = costs.seconds_by_width()
     fastest = min(seconds.values())
     if may_be_local and fastest > MIN_GAIN * costs.seconds(LOCAL):
         return LOCAL
-    affordable = max(MIN_GAIN * fastest, fastest + MIN_SAVED_SECONDS)
+    affordable = fastest + max(MARGIN_SHARE * fastest, MARGIN_SECONDS)
     best = max(bits for bits in seconds if seconds[bits] <= affordable)
-    return max(filter(costs.is_cheap, WIDTHS)) if best == costs.safe_bits else best
+    is_small = costs.entries <= SMALL_GRADIENT
+    return max(filter(costs.is_cheap, WIDTHS)) if best == costs.safe_bits and is_small else best
 
 
 def sizes_of_probe(entries: int) -> list[int]:

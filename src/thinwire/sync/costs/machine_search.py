@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from statistics import fmean
 from typing import NamedTuple
 
@@ -73,12 +74,12 @@ class MachineSearch:
     losses: int = 0
     seconds_to_wait: float = 0.0
 
-    @property
+    @cached_property
     def period(self) -> float:
         """The mean duration of a step, with its tail; 0 if too few steps were timed."""
         if len(self.steps) < MIN_STEPS:
             return 0.0
-        return fmean(step.seconds for step in without_longest(self.steps))
+        return fmean([step.seconds for step in without_longest(self.steps)])
 
     @property
     def wants_trial(self) -> bool:
@@ -96,10 +97,11 @@ class MachineSearch:
             steps=(*self.steps, *steps)[-KEPT_STEPS:],
             seconds_to_wait=self.seconds_to_wait - sum(step.seconds for step in steps),
         )
-        if not (steps and search.period):
+        period = search.period
+        if not (steps and period):
             return search
         alternative = _best_alternative(without_longest(search.steps), reports, bits)
-        slowdown = self.slowdown.after(len(steps), search.period, alternative.seconds)
+        slowdown = self.slowdown.after(len(steps), period, alternative.seconds)
         return replace(search, slowdown=slowdown, alternative=alternative)
 
     def after_trial_steps(self, steps: Sequence[GroupStep]) -> MachineSearch:
@@ -124,6 +126,17 @@ class MachineSearch:
         """Whether the trial has confirmed that the alternative is faster."""
         return self._beats_group(self.trial_period)
 
+    def cost_of_trying(self, seconds: float, count: int) -> float:
+        """Returns what the group would lose by forming again, and dissolving after the same steps.
+
+        Args:
+            seconds: the duration of its steps before the trial that has won.
+            count: the number of those steps.
+        """
+        seconds += sum(step.seconds for step in self.trial_steps)
+        lost_seconds = seconds - (count + len(self.trial_steps)) * self.trial_period
+        return max(self.slowdown.cost_of_trial, lost_seconds)
+
     def after_lost_trial(self) -> MachineSearch:
         """Returns the search for the whole group's further steps."""
         lost_seconds = sum(step.seconds - self.period for step in self.trial_steps)
@@ -136,7 +149,7 @@ class MachineSearch:
 
 def script_seconds(steps: Sequence[GroupStep]) -> dict[int, float]:
     """Returns the mean time of each machine's script."""
-    return {m: fmean(step.samples[m].script for step in steps) for m in steps[0].samples}
+    return {m: fmean([step.samples[m].script for step in steps]) for m in steps[0].samples}
 
 
 def _best_alternative(steps: Sequence[GroupStep], reports: Reports, bits: float) -> Alternative:

@@ -1,38 +1,40 @@
 """The wall-clock times of a group's steps, from which it chooses its width and its machines.
 
 Each machine divides a step into the time of its script, and the *overhead*: all the rest, which is
-compression and waiting. The machine that is ready last waits only for the link, so the smallest
-overhead of a step is the *exchange's cost*. What the others wait beyond that is imbalance.
+compression and waiting. The *exchange's cost* is what a step takes beyond its slowest script. What
+the other machines wait beyond that is imbalance.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from statistics import fmean
+from operator import attrgetter
 from typing import NamedTuple
 
 from thinwire.sync.reducer.frames import Reports, StepSample
 
 
 class GroupStep(NamedTuple):
-    """One step, as each member has timed it."""
+    """One step, as the members have timed it.
+
+    Args:
+        samples: each member's times.
+        exchange: the index of the exchange that ends the step.
+        cost: the seconds that the exchange adds to the step.
+        seconds: the duration of the step.
+    """
 
     samples: Mapping[int, StepSample]
+    exchange: int
+    cost: float
+    seconds: float
 
-    @property
-    def exchange(self) -> int:
-        """The index of the exchange that precedes the step."""
-        return min(sample.exchange for sample in self.samples.values())
-
-    @property
-    def cost(self) -> float:
-        """The seconds that the exchange adds to the step."""
-        return min(sample.overhead for sample in self.samples.values())
-
-    @property
-    def seconds(self) -> float:
-        """The duration of the step."""
-        return fmean(sample.script + sample.overhead for sample in self.samples.values())
+    @staticmethod
+    def of(samples: Mapping[int, StepSample]) -> GroupStep:
+        """Combines the members' samples of one step."""
+        exchanges, _, scripts, overheads = zip(*samples.values(), strict=True)
+        seconds = (sum(scripts) + sum(overheads)) / len(samples)
+        return GroupStep(samples, exchanges[0], max(0.0, seconds - max(scripts)), seconds)
 
 
 def steps_in(reports: Reports, first_exchange: int) -> list[GroupStep]:
@@ -40,7 +42,7 @@ def steps_in(reports: Reports, first_exchange: int) -> list[GroupStep]:
     samples = {m: {s.exchange: s for s in report.samples} for m, report in reports.items()}
     common = set.intersection(*(set(by_exchange) for by_exchange in samples.values()))
     return [
-        GroupStep({machine: by_exchange[index] for machine, by_exchange in samples.items()})
+        GroupStep.of({machine: by_exchange[index] for machine, by_exchange in samples.items()})
         for index in sorted(common)
         if index >= first_exchange
     ]
@@ -48,7 +50,7 @@ def steps_in(reports: Reports, first_exchange: int) -> list[GroupStep]:
 
 def without_longest(steps: Sequence[GroupStep]) -> list[GroupStep]:
     """Leaves out one step, since a single pause says nothing of the future. Repeated ones stay."""
-    return sorted(steps, key=lambda step: step.seconds)[:-1]
+    return sorted(steps, key=attrgetter("seconds"))[:-1]
 
 
 def quantile(values: Iterable[float], fraction: float) -> float:

@@ -20,7 +20,7 @@ from thinwire.sync.gradients.widths import SAFE_BITS
 MIN_STEPS = 3
 KEPT_STEPS = 8
 """A width is judged by at least `MIN_STEPS` steps, and by at most the latest `KEPT_STEPS`."""
-MARGIN_SHARE = 0.03
+MARGIN_SHARE = 0.05
 MARGIN_SECONDS = 0.002
 """Fewer bits must save this share of a step, and these seconds. More bits may cost half that."""
 CHANGE = 1.5
@@ -47,6 +47,7 @@ class WidthSearch:
         steps: the latest steps at the chosen width.
         trial_steps: the steps of the trial.
         time: the total seconds of all steps.
+        count: the number of all steps.
         usual_cost: the exchange's cost when the other widths were last compared with it.
         retries: the schedule of each width that has lost.
     """
@@ -56,6 +57,7 @@ class WidthSearch:
     steps: Sequence[GroupStep] = ()
     trial_steps: Sequence[GroupStep] = ()
     time: float = 0.0
+    count: int = 0
     usual_cost: float = 0.0
     retries: Mapping[float, Retry] = field(default_factory=dict)
 
@@ -72,7 +74,7 @@ class WidthSearch:
     def at_least(self, min_bits: float) -> WidthSearch:
         """Returns the search without any width below `min_bits`."""
         if self.chosen < min_bits:
-            return WidthSearch(min_bits, time=self.time, retries=self.retries)
+            return WidthSearch(min_bits, time=self.time, count=self.count, retries=self.retries)
         return replace(self, trial=0.0, trial_steps=()) if self.bits < min_bits else self
 
     def after(
@@ -80,10 +82,11 @@ class WidthSearch:
     ) -> WidthSearch:
         """Returns the search after further steps at `bits`. It may use any of `widths`."""
         time = self.time + sum(step.seconds for step in steps)
+        search = replace(self, time=time, count=self.count + len(steps))
         if self.trial:
-            search = replace(self, time=time, trial_steps=(*self.trial_steps, *steps))
+            search = replace(search, trial_steps=(*self.trial_steps, *steps))
             return search._judge_trial() if len(search.trial_steps) >= MIN_STEPS else search
-        search = replace(self, time=time, steps=(*self.steps, *steps)[-KEPT_STEPS:])
+        search = replace(search, steps=(*self.steps, *steps)[-KEPT_STEPS:])
         if not search.is_settled:
             return search
         search = search._follow_change()
@@ -99,17 +102,20 @@ class WidthSearch:
         lower, higher = sorted((cost, self.usual_cost))
         if higher <= max(CHANGE * lower, lower + self._margin):
             return self
-        has_risen = cost > self.usual_cost
-        retries = {b: retry for b, retry in self.retries.items() if (b > self.chosen) == has_risen}
-        return replace(self, usual_cost=cost, retries=retries)
+        search = self._reopened(narrower=cost > self.usual_cost)
+        # The earlier steps may precede the change.
+        return replace(search, steps=self.steps[-MIN_STEPS:], usual_cost=cost)
 
     def _next_trial(self, widths: Sequence[float], transfer: TransferSeconds) -> float:
         """Returns a width that is due and could win; 0 if there is none."""
         due = sorted(bits for bits in widths if self.retries.get(bits, Retry()).time <= self.time)
+        if not due:
+            return 0.0
         cost = _cost(self.steps)
+        margin = self._margin
         for bits in due:
             # Fewer bits save at most their time on the link, and only if a machine waits for it.
-            if min(cost, transfer(self.chosen) - transfer(bits)) > self._margin:
+            if min(cost, transfer(self.chosen) - transfer(bits)) > margin:
                 return bits
         for bits in reversed(due):
             # A step takes at least as long as its transfer.
@@ -133,9 +139,16 @@ class WidthSearch:
         lost_seconds = (MIN_STEPS + 2) * abs(trial_cost - cost)
         wait = max(seconds_to_retry(losses), lost_seconds / TRIAL_SHARE)
         retries = {**self.retries, loser: Retry(losses, self.time + wait)}
+        search = replace(self, trial=0.0, trial_steps=(), retries=retries)
         if not wins:
-            return replace(self, trial=0.0, trial_steps=(), retries=retries)
-        return WidthSearch(self.trial, 0.0, self.trial_steps, (), self.time, trial_cost, retries)
+            return search
+        search = replace(search, chosen=self.trial, steps=self.trial_steps, usual_cost=trial_cost)
+        return search._reopened(narrower=self.trial < self.chosen)
+
+    def _reopened(self, narrower: bool) -> WidthSearch:
+        """Forgets the lost trials of all narrower widths, or of all wider ones."""
+        kept = {b: retry for b, retry in self.retries.items() if (b > self.chosen) == narrower}
+        return replace(self, retries=kept)
 
 
 def _cost(steps: Sequence[GroupStep], fraction: float = 0.5) -> float:

@@ -56,8 +56,6 @@ ASK_TIMEOUT = 30.0
 MIN_GAP = 4
 MAX_GAP_SECONDS = 10.0
 """A group waits for a script that is at most this many steps, or seconds of steps, behind."""
-SMALL_GRADIENT = 1 << 16
-"""Up to this many gradient elements, a new group may start above the safe number of bits."""
 OTHER_CALLER = (
     "only one of the two programs calls thinwire.connect. Run the same program on all machines"
 )
@@ -363,9 +361,7 @@ class Leader:
             yield Remove(tuple(f"steps/{name}/" for name in old_groups))
         # A machine that has been in a group before keeps the bits that real steps have chosen.
         if not member.guard.layout:
-            member.bits = costs.safe_bits
-            if costs.entries <= SMALL_GRADIENT:
-                member.bits = max(member.bits, best_bits(costs, may_be_local=False))
+            member.bits = max(costs.safe_bits, best_bits(costs, may_be_local=False))
         member.guard = member.guard.restarted(0)
         name = self._setup.driver.system.random_bytes(4).hex()
         view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])

@@ -335,7 +335,7 @@ class Reviewer:
         # If the link is the cause, the next admission may turn to local steps.
         is_dropped = member.machine not in plan.active_machines
         member.link.has_failed_steps |= is_dropped and self._slow_seconds > 0
-        self._trial_cost = search.slowdown.cost_of_trial
+        self._trial_cost = search.cost_of_trying(self.widths.time, self.widths.count)
         self.machines = MachineSearch()
         return assignment._replace(plans=(*assignment.plans[:-1], plan._replace(how=FEWER)))
 

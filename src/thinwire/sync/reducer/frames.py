@@ -162,7 +162,7 @@ class StepSample(NamedTuple):
     """The times of one member's step, in seconds; see costs/steps.py.
 
     Args:
-        exchange: the index of the exchange that precedes the step.
+        exchange: the index of the exchange that ends the step.
         plan: the number of the step's plan.
         script: the time of the script's own work, including its kernels and its loader.
         overhead: all the rest, including that exchange.

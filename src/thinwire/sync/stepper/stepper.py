@@ -258,6 +258,7 @@ class Stepper:
         # For the latest steps, the seconds that one machine would need for their shared work.
         self._shared_work = deque([0.0], maxlen=KEPT_STEPS)
         self._samples: deque[StepSample] = deque(maxlen=MAX_INTERVAL + MIN_STEPS)
+        self._previous_step: TimedStep | None = None
         self._group_name = ""
         self._first_step: tuple[float, float] | None = None
         setup.driver.on_transfer = tracker.set_moving
@@ -325,9 +326,12 @@ class Stepper:
 
     def _add_timed_step(self, step: TimedStep) -> None:
         self._times.add(step)
-        if step.exchange >= 0 and not step.has_evaluated:
-            script_seconds = step.seconds - step.own
-            sample = StepSample(step.exchange, step.plan, script_seconds, step.own + step.waited)
+        # The exchange that precedes this step has ended the previous one.
+        previous = self._previous_step
+        self._previous_step = step
+        if step.exchange >= 0 and previous is not None and not previous.has_evaluated:
+            times = previous.seconds - previous.own, previous.own + step.waited
+            sample = StepSample(step.exchange, previous.plan, *times)
             self._samples.append(sample)
             self._summary.add_sample(sample)
 

@@ -10,7 +10,9 @@ A *review* compares the run's step time, over one or more rounds, with a single 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
+from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.planner import Assignment, Reports, only_among
 from thinwire.coordination.plans.ratio import Workload
@@ -34,16 +36,23 @@ KEEPS_MACHINES = (
     "several optimizers, several ranks and a script whose end is unknown or near, a launcher on "
     "another host, or an earlier release of thinwire"
 )
+HARMED = (
+    "machine %d trains on alone, since the loss shows that local steps may harm this job. To keep "
+    "them, start the run with --sync updates"
+)
 
 
 class SlowRounds:
     """One machine's evidence that the run is slower than one machine, and its time to try again.
 
     Attributes:
+        is_harmed: returns whether the loss shows that local steps, which the user has not asked
+            for, harm the training. One machine then trains on for good.
         retry_at: the time until which the machines that the newest plan has dropped stand by.
     """
 
     def __init__(self) -> None:
+        self.is_harmed: Callable[[], bool] = lambda: False
         self.retry_at = -math.inf
         self._slowdown = Slowdown()
         # The start of the present review, and the number of the plan that it measures.
@@ -104,6 +113,13 @@ class SlowRounds:
     ) -> Assignment:
         """Returns the assignment for a manifest: with fewer machines, or with all again, if due."""
         plan = assignment.newest
+        is_shared = plan.splits_steps and len(plan.active_machines) > 1
+        if is_shared and _may_drop(metadata) and self.is_harmed():
+            reports = _reports_in(metadata)
+            kept_machines = [machine for machine in fastest_first(reports) if plan.shares[machine]]
+            return (
+                only_among(kept_machines[:1] or [*reports], assignment, reports, work) or assignment
+            )
         is_proven = self._slowdown.is_proven and plan.number == self._plan
         if is_proven and _may_drop(metadata) and metadata.keys() >= self._active_metadata.keys():
             kept_machines = self._fastest_subset()
@@ -127,7 +143,10 @@ class SlowRounds:
         untimed = UNTIMED_ROUNDS * self._round_steps * self._overhead()
         cost = self._slowdown.cost_of_trial + untimed + transfer_seconds
         self.retry_at = now + seconds_to_retry(self._tries, cost)
-        if self._slowdown.reviews:
+        if self.is_harmed():
+            self.retry_at = math.inf
+            log_warning("whole-steps", HARMED, min(plan.active_machines))
+        elif self._slowdown.reviews:
             self._warn(who_trains(plan.active_machines, self._active_metadata))
         self._slowdown = Slowdown()
 

@@ -106,6 +106,7 @@ class StepSplitter:
         count: the total number of parts so far.
         began_at: the time at which the current training got its first part; 0 until then.
         has_class_loss: whether a first step's loss had a cross-entropy over classes or tokens.
+        records_losses: whether `losses` is filled although no other machine needs it.
         losses: the loss scalars of the current step, if the machines are to average them.
         other_parts: queries the machines that compute the other parts.
         decision: the source line at which the script acts on its training loss; "" if it does not.
@@ -151,6 +152,7 @@ class StepSplitter:
         self.one_machine: Cut | None = None
         self.losses = LossValues()
         self.has_class_loss = False
+        self.records_losses = False
         self.other_parts = OtherParts()
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
         self.decision = ""
@@ -263,7 +265,8 @@ class StepSplitter:
     @property
     def needs_steady_rows(self) -> bool:
         """Whether the model may carry a hidden state, which an uncut batch would not fit."""
-        return self._modules is not None and self._modules.is_recurrent
+        self._modules = self._modules or inspect_modules(made_after=self)
+        return self._modules.is_recurrent
 
     def keep_batches(self, reason: str) -> None:
         """Falls back to sharded data, or stops cutting batches if it is too late for that."""
@@ -357,7 +360,7 @@ class StepSplitter:
             warn_once("inexact-split", OTHER_TERMS)
 
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        if self.other_parts.group:
+        if self.other_parts.group or self.records_losses:
             self.losses.add(loss, graph, weighing)
 
     def _share_losses(self) -> None:
@@ -453,7 +456,7 @@ class StepSplitter:
             self.batch_ends()
         self._open_place = part.place
         self.parts.append(part)
-        if not self.other_parts.group:
+        if not (self.other_parts.group or self.records_losses):
             self.losses.clear()  # The last step may have had no exchange.
         self.on_part()
         self._reads.part_begins()

@@ -74,9 +74,11 @@ from thinwire.sync.common.options import MachineOptions
 from thinwire.sync.costs.admission import TrainingEstimates
 from thinwire.sync.costs.estimates import StepCosts, expected_overlap, factoring_seconds
 from thinwire.sync.group.notes import Notes
+from thinwire.sync.harm.rehearsal import Rehearsal
 from thinwire.sync.manager import is_wanted
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     Frames,
@@ -176,6 +178,7 @@ class SyncSession:
         in_group: whether the machine's next exchange is with other machines.
         why_local: why the run takes local steps from now on; "" if it does not.
         why_intolerant: see `TrainingEstimates`.
+        rehearsal: under `thinwire plan`, compresses the gradients of a machine that is alone.
         has_trained: whether the script has taken a step that counts.
     """
 
@@ -201,6 +204,7 @@ class SyncSession:
         self.in_group = False
         self.why_local = why_local
         self.why_intolerant = ""
+        self.rehearsal: Rehearsal | None = None
         self.has_trained = False
         self._data = data
         self._channel = channel
@@ -488,6 +492,8 @@ class SyncSession:
         else:
             splitter.lacks_other_parts |= was_in_group and not self.why_local
             self._train_alone(trained)
+            if self.rehearsal is not None:
+                self._rehearse(self.rehearsal, trained, optimizer)
         self.has_trained = self.has_trained or not self.why_local
         self._has_gradient = True
         self._losses.clear()
@@ -608,10 +614,21 @@ class SyncSession:
     def _train_alone(self, trained: Trained) -> None:
         if self.replica.lacking and not self.why_local:
             raise ConfigError(LOST_STEPS.format(self.replica.lacking))
-        if self._stepper is not None:
+        if self._stepper is not None and self.rehearsal is None:
             self._stepper.trains_alone()
         if trained.steps() % TRAINED_INTERVAL == 0:
             self.replica.note_trained(trained)
+
+    def _rehearse(self, rehearsal: Rehearsal, trained: Trained, optimizer: Optimizer) -> None:
+        params = training_in(optimizer)
+        if not are_finite(p.grad for p in params if p.grad is not None):
+            return
+        scale = float(self._loss_scale())
+        loss = next(iter(self._losses.means().values()), 0.0) * self._losses.passes / scale
+        mean = self._means.of(trained.number, params, has_stepped=True)
+        rehearsal.compress(
+            mean, loss, 1.0 if trained.is_unscaled else scale, not self.why_intolerant
+        )
 
     def _report_to_launcher(self, trained: Trained) -> None:
         folder = self._folders[trained.number]
@@ -783,6 +800,8 @@ class SyncSession:
         """Runs before an optimizer applies its gradients."""
         if self._stepper is not None and self._stepper.probe is not None:
             self._stepper.optimizer_steps([optimizer])
+        if self.rehearsal is not None:
+            self.rehearsal.optimizer_steps([optimizer])
 
     # Between two steps.
 

@@ -13,8 +13,7 @@ from thinwire.base.system import REAL
 from thinwire.kernels.gradient_tiles import MeanScaling
 from thinwire.local_steps.worker.devices import GpuBudget
 from thinwire.sync.common.memory import needed_bytes
-from thinwire.sync.costs.estimates import DEFAULT_MIN_BITS
-from thinwire.sync.gradients.widths import WIDTHS
+from thinwire.sync.gradients.widths import LADDER
 from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.mean import GradientMean
 
@@ -52,7 +51,7 @@ def coding_seconds(
             p.grad = torch.empty_like(p).normal_(generator=random)
     mean = GradientMean(params, on_host=on_host, modules=models)
     seconds = {}
-    for bits in (bits for bits in WIDTHS if bits >= DEFAULT_MIN_BITS):
+    for bits in LADDER:
         # The first time loads the kernels.
         times = [_time_exchange(mean, bits), _time_exchange(mean, bits)]
         while len(times) < REPEATS and sum(times[1:]) < SECONDS_OF_WIDTH:

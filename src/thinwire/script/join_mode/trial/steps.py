@@ -1,8 +1,9 @@
 """Times a script's whole steps and their parts for `thinwire plan`, and then ends the script.
 
 The script trains alone, but under plans that give it only a part of each step. The sizes take
-turns, so that a job or a machine whose speed drifts affects all of them alike. The model is thrown
-away, and so is everything that the script writes.
+turns, so that a job or a machine whose speed drifts affects all of them alike. Then a few whole
+steps with compressed gradients show how few bits the job tolerates. The model is thrown away, and so
+is everything that the script writes.
 """
 
 from __future__ import annotations
@@ -31,20 +32,28 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import of_first_rank
+from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.trial.device_costs import (
     coding_seconds,
     memory_needs,
     wait_for_device,
 )
 from thinwire.sync.common.held_output import HeldOutput
+from thinwire.sync.gradients.widths import SAFE_BITS
+from thinwire.sync.harm.guard import LONG_PATIENCE
+from thinwire.sync.harm.rehearsal import Rehearsal
 
 WARM_UP_STEPS = 2
 STEPS_OF_TURN = 4
 """The number of steps in a row that have the same size."""
 MIN_SECONDS = 10.0
-MAX_SECONDS = 45.0
+MAX_SECONDS = 40.0
 ENOUGH_STEPS = 24
 """A trial ends after `MAX_SECONDS`, or after `MIN_SECONDS` if each size has this many steps."""
+MIN_REHEARSED_STEPS = 14
+MAX_REHEARSED_STEPS = 2 * LONG_PATIENCE
+REHEARSAL_SECONDS = 10.0
+"""Gradients are compressed for this long, within these numbers of steps."""
 USES_CONNECT = "the script calls thinwire.connect, whose steps only its own loop can split"
 
 
@@ -75,9 +84,18 @@ class Trial:
     Args:
         data: the loaders and the plans of this process.
         describe: adds the reasons and the training's length to a result.
+        session: returns the session of synchronous steps, if the script can take them.
     """
 
-    def __init__(self, data: MachineData, describe: Callable[[TrialResult], TrialResult]) -> None:
+    def __init__(
+        self,
+        data: MachineData,
+        describe: Callable[[TrialResult], TrialResult],
+        session: Callable[[], SyncSession | None],
+    ) -> None:
+        self._session = session
+        self._rehearsal: Rehearsal | None = None
+        self._rehearsed_steps = 0
         self._data = data
         self._describe = describe
         self._optimizers: list[Optimizer] = []
@@ -102,14 +120,32 @@ class Trial:
         optimizer.register_step_post_hook(never_compiled(self._step_ends))
 
     def _step_ends(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._rehearsal is not None:
+            self._rehearsed_steps += optimizer is self._optimizers[0]
+            if of_first_rank(self._has_rehearsed, *own_ranks()):
+                end_trial(self._result())
+            return
         if optimizer is self._optimizers[0]:
             wait_for_device(params_of(optimizer)[0].device)
             self._time_step()
         if self._steps >= WARM_UP_STEPS and of_first_rank(self._has_enough, *own_ranks()):
-            end_trial(self._result())
-        if optimizer is self._optimizers[0]:
+            self._begin_rehearsal()
+        elif optimizer is self._optimizers[0]:
             self._choose_size()
             self._last_time = REAL.monotonic()
+
+    def _begin_rehearsal(self) -> None:
+        session = self._session()
+        if session is None or session.why_alone or session.why_local:
+            end_trial(self._result())
+        self._rehearsal = session.rehearsal = Rehearsal()
+        self._data.splitter.records_losses = True
+        self._split_among(1)
+        self._start_time = REAL.monotonic()
+
+    def _has_rehearsed(self) -> bool:
+        is_over = REAL.monotonic() - self._start_time > REHEARSAL_SECONDS
+        return self._rehearsed_steps >= (MIN_REHEARSED_STEPS if is_over else MAX_REHEARSED_STEPS)
 
     def _time_step(self) -> None:
         splitter = self._data.splitter
@@ -131,8 +167,12 @@ class Trial:
             return
         capacity = max(1, step_sampler.cut.capacity)
         count = next(count for count in self._counts if count < 2 * capacity)
+        self._split_among(min(count, capacity))
+
+    def _split_among(self, machines: int) -> None:
+        step_sampler = self._data.step_sampler
         plan = step_sampler.plans[-1]
-        step_sampler.plans = [Plan.equal(plan.unit, range(min(count, capacity)), len(plan.shares))]
+        step_sampler.plans = [Plan.equal(plan.unit, range(machines), len(plan.shares))]
 
     def _has_enough(self) -> bool:
         seconds = REAL.monotonic() - self._start_time
@@ -152,7 +192,7 @@ class Trial:
         needed_bytes, free_bytes = memory_needs(params)
         result = TrialResult(
             parameters=sum(p.numel() for p in params),
-            steps=self._steps,
+            steps=self._steps + self._rehearsed_steps,
             parts=parts,
             items=cut.items,
             unit=cut.unit,
@@ -161,6 +201,7 @@ class Trial:
             device=params[0].device.type,
             needed_bytes=needed_bytes,
             free_bytes=free_bytes,
+            min_bits=self._rehearsal.bits if self._rehearsal else SAFE_BITS,
         )
         result = self._describe(result)
         if result.why_alone or result.why_local:

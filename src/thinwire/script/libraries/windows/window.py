@@ -52,7 +52,9 @@ class Window:
         self._data = data
         self._passes = 0
         self.is_padded = False
-        select, self._plan = data.step_sampler.assign(cut, Slot(0, step))
+        # Local steps wait only at the end of a round, so turns even out an odd micro-batch.
+        rotates = not data.splitter.needs_steady_rows
+        select, self._plan = data.step_sampler.assign(cut, Slot(0, step), rotates)
         is_whole = data.splitter.is_in_whole_first_step
         indices = set(range(len(batches)) if is_whole else select(len(batches)))
         self._is_copy = is_whole and data.machine != min(self._plan.active_machines)

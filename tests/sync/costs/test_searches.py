@@ -1,0 +1,114 @@
+"""The searches come close to the best fixed choice, and leave a healthy run alone."""
+
+from dataclasses import replace
+from statistics import fmean, mode
+
+import pytest
+
+from tests.sync.costs.model import ALONE, Job, Run, Scenario, from_seed, share_of_best
+from thinwire.algorithm.step_report import StepReport
+from thinwire.sync.costs.bottleneck import describe_bottleneck
+from thinwire.sync.costs.machine_search import MachineSearch
+from thinwire.sync.costs.steps import GroupStep
+from thinwire.sync.reducer.frames import Report, StepSample
+
+
+@pytest.mark.parametrize("tail", [0.0, 0.8])
+def test_nothing_is_tried_while_the_machines_are_busy_computing(tail) -> None:
+    job = Job(per_bit=0.002, tail=tail)
+    assert set(Run(Scenario(job, later=replace(job, whole=5), steps=600)).widths) == {4}
+
+
+def test_low_rank_factors_are_not_kept_if_they_cost_more_than_they_save() -> None:
+    assert mode(Run(Scenario(Job(per_bit=0.04, factoring=0.3), steps=600)).widths) == 3
+
+
+def test_the_width_follows_a_link_that_changes() -> None:
+    slow, fast = Job(per_bit=0.3), Job(per_bit=0.001)
+    for first, later, widths in (slow, fast, [0.5, 4]), (fast, slow, [4, 0.5]):
+        run = Run(Scenario(first, later, steps=400))
+        assert [mode(run.widths[at : at + 40]) for at in (30, 230)] == widths
+
+
+def test_a_machine_whose_loader_stalls_stands_by() -> None:
+    run = Run(Scenario(Job(whole=0.5, stall=3), steps=2000))
+    assert set(run.widths[150:]) == {ALONE}
+    assert run.seconds < 2000 * 0.5 / 0.95
+
+
+def test_a_trial_clears_a_group_that_an_outdated_time_has_accused() -> None:
+    job = Job(whole=0.2, per_bit=0.08, factoring=0.001)
+    run = Run(Scenario(job, later=replace(job, whole=1, per_bit=0.6), steps=2000))
+    assert 0 < run.widths.count(ALONE) < 20
+
+
+def test_trials_cost_a_long_run_at_most_two_percent() -> None:
+    assert share_of_best(Scenario(Job(per_bit=0.3, factoring=0.05), steps=8000)) > 0.98
+
+
+@pytest.mark.slow
+def test_seeds_come_close_to_the_best_fixed_choice() -> None:
+    shares = [share_of_best(from_seed(seed)) for seed in range(20)]
+    assert fmean(shares) > 0.97
+    assert min(shares) > 0.9
+
+
+def steps_of(*scripts, cost=0.0):
+    """Returns 32 steps, in which each machine's script takes the times of its list in turn."""
+    steps = []
+    for index in range(32):
+        times = [each[index % len(each)] for each in scripts]
+        samples = (StepSample(index, 0, time, max(times) + cost - time) for time in times)
+        steps.append(GroupStep.of(dict(enumerate(samples))))
+    return steps
+
+
+def reports_of(machines, part, whole, **more):
+    step = StepReport(0, part, 1 / machines, whole, True)
+    return dict.fromkeys(range(machines), Report(step, is_whole_current=True, **more))
+
+
+def search_after(steps, reports):
+    search = MachineSearch()
+    for step in steps:
+        search = search.after([step], reports, 4)
+    return search
+
+
+def test_only_the_machine_that_stalls_is_left_out_of_three() -> None:
+    search = search_after(steps_of([1], [1, 1, 1, 6], [1]), reports_of(3, 1, 3))
+    assert search.wants_trial
+    assert search.alternative.machines == [0, 2]
+
+
+def test_one_long_pause_is_no_reason_for_a_trial() -> None:
+    steps = steps_of([0.5], [0.5] * 10 + [120] + [0.5] * 30)
+    assert not search_after(steps, reports_of(2, 0.5, 1)).wants_trial
+
+
+def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:
+    steps = steps_of([1.1], [1.1])
+    shared = {"host": 7, "contention": 0.5}
+    assert search_after(steps, reports_of(2, 1.1, 2, solo_steps=3, **shared)).wants_trial
+    assert not search_after(steps, reports_of(2, 1.1, 2, solo_steps=1, **shared)).wants_trial
+
+
+@pytest.mark.parametrize(("shared_work", "is_slower"), [(10.0, False), (2.0, True)])
+def test_shared_work_in_every_step_counts_for_one_machine_too(shared_work, is_slower) -> None:
+    reports = reports_of(2, 0.5, 1, shared_work=shared_work)
+    assert search_after(steps_of([0.5], [0.5], cost=5), reports).wants_trial == is_slower
+
+
+@pytest.mark.parametrize(
+    ("second", "cost", "transfer", "whole", "words"),
+    [
+        ([1], 1.0, 0.9, 2, "The link adds 900 ms"),
+        ([1], 1.0, 0.1, 2, "Compression and messages add 900 ms"),
+        ([1, 1, 1, 5], 0.1, 0.1, 2, "Machine 1 stalls in some steps"),
+        ([2], 0.1, 0.1, 2, "The others wait 1 s for machine 1"),
+        ([1], 0.1, 0.1, 1.1, "450 ms on work that a smaller share does not shorten"),
+    ],
+)
+def test_the_largest_loss_of_time_is_named(second, cost, transfer, whole, words) -> None:
+    steps = steps_of([1], second, cost=cost)
+    assert words in describe_bottleneck(steps, reports_of(2, 1, whole), transfer, "")
