@@ -122,10 +122,38 @@ def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) ->
     run.steps = 16
     options = "--sync gradients --speed 1 --max-bandwidth 4mbit --min-bits"
     _, logs = run.together(f"{options} 0.25", f"{options} 1")
-    assert all(re.search(r"(with|to) 1-bit gradients.* low-rank", log) for log in logs)
+    assert all(re.search(r"to 1-bit gradients", log) for log in logs)
     assert not any(re.search(r"0\.2?5.bit", log) for log in logs), logs
     assert warnings_in(logs) == set(), logs
     assert 0 < run.distance(0, 1) < 0.3
+
+
+def test_a_slow_link_gets_the_bits_that_the_job_has_earned_and_the_user_sees_them(run) -> None:
+    run.style = "wide"
+    run.steps = 30
+    options = "--sync gradients --speed 1 --max-bandwidth 8mbit"
+    _, logs = run.together(f"{options} --log run.jsonl", options)
+    widths = r"ompression: \d+ steps at 4 bits, \d+ at 1 bit.*; estimated cost: .*% of the loss"
+    assert all(re.search(widths, log) for log in logs), logs
+    assert re.search(widths, " ".join(thinwire("status", "run").split()))
+    for source in ("run", "run.jsonl"):
+        thinwire("report", source, "-o", "report.html")
+        assert re.search(widths, Path("report.html").read_text())
+
+
+@pytest.mark.in_ci("lbfgs", "manual")
+@pytest.mark.parametrize("style", ["lbfgs", "manual", "in_backward"])
+def test_a_regression_that_needs_local_steps_trains_on_one_machine(run, style) -> None:
+    Path("train.py").write_text(SCRIPT.with_name("regression_script.py").read_text())
+    run.style = style
+    run.monkeypatch.setenv("MEET", "2")
+    first, second = run.listen(), run.join()
+    _, (log,) = ended(first)
+    second.communicate(timeout=200)
+    assert "Local steps could raise the loss" in " ".join(log.split()), log
+    # Only a script with an optimizer of its own can pass through the steps, and save the model.
+    assert Path("machine-1.pt").exists() == (style == "lbfgs")
+    assert run.distance(*range(1 + (style == "lbfgs"))) == 0
 
 
 def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:

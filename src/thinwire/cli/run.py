@@ -190,7 +190,7 @@ def run(
         typer.Option(
             metavar="BITS",
             help="Keep at least this many bits per gradient element: 16, 8, 4, 3, 2, 1, 0.5 or "
-            "0.25. More bits stay closer to one machine's model. The default is 0.5.",
+            "0.25. By default the run measures how few bits its loss allows.",
             rich_help_panel=METHOD,
         ),
     ] = None,

@@ -209,6 +209,8 @@ class JoinedWorld(World):
         check = self.optimizer_registry.training_check
         if check is not None and not self._activity.counts.backward:
             check.first_loss = FirstLoss.of(losses, self.synchronous.scaler())
+        if self._activity.has_new_optimizer or not self._activity.counts.steps:
+            self.synchronous.look_at_loss(losses)
         self._activity.on_backward()
         if self._data.splits_steps:
             self._data.splitter.look_at(losses)
@@ -298,10 +300,14 @@ class JoinedWorld(World):
 
     def _find_models(self, optimizer: Optimizer) -> list[nn.Module]:
         try:
-            return trained_models(optimizer)
+            models = trained_models(optimizer)
         except FlatWeights as error:
             self.cannot_share(str(error))
             return []
+        if models and (reason := self.synchronous.why_unshared(optimizer, models)):
+            self.cannot_share(reason)
+            return []
+        return models
 
     def trains_alone(self, optimizer: Optimizer) -> None:
         """Warns of trained tensors outside any module; `trained_models` covers unshared ones."""

@@ -79,7 +79,8 @@ def connect(
         peer_port: False keeps a machine that joins from opening a port for other machines. A PORT
             or "HOST:PORT" fixes that port, so that a container can publish it.
         min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 3, 2, 1,
-            0.5 or 0.25. By default it is 0.5. If the machines' values differ, the highest applies.
+            0.5 or 0.25. If the machines' values differ, the highest applies. By default the run
+            measures how few bits the metric `loss` allows.
 
     Raises:
         ConfigError: an argument is wrong, the port is in use, or the listener cannot be reached.
@@ -344,7 +345,7 @@ class Run:
         if self._session is not None:
             self._session.manager.backward_ends()
             if self._replica.why_intolerant is None:
-                self._replica.look_at_loss(metrics.get("loss"))
+                self._replica.look_at_loss((metrics or {}).get("loss"))
         divisor = None if weight is None else parse_number("weight", weight)
         if divisor is not None and not 0 <= divisor < math.inf:
             raise ConfigError(f"run.all_reduce() got the weight {divisor}; pass 0 or more")

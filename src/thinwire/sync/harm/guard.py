@@ -96,7 +96,9 @@ class Guard(NamedTuple):
 
     def restarted(self, index: int) -> Guard:
         """Returns the guard without its readings, for another width from an exchange on."""
-        return Guard(*self[: self._fields.index("since")], since=index)
+        return self._replace(
+            since=index, readings=0, cost=0.0, square=0.0, energy=0.0, is_alarmed=False
+        )
 
     def for_other_tensors(self, layout: int, index: int) -> Guard:
         """Returns a new guard. Optimizers that take turns, as in a GAN, thus never earn a width."""

@@ -39,7 +39,7 @@ from thinwire.script.join_mode.split.choice import (
     log_no_loader,
     why_not_split,
 )
-from thinwire.script.join_mode.split.cuts import MIN_SAMPLES
+from thinwire.script.join_mode.split.cuts import MIN_SAMPLES, for_one_machine
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity, SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
@@ -166,6 +166,7 @@ class MachineData:
         agree: see `ScriptRNG`; None for a run that derives all orders from seeds.
 
     Attributes:
+        why_no_own_batches: why one machine must train if the script has no loader; otherwise "".
         step_sampler: holds the run's plans, once `shapes` was called.
         splitter: gives this machine its part of each step, if a loader is split.
         splits_steps: whether the most recent training loader is split.
@@ -238,6 +239,7 @@ class MachineData:
         )
         self.splitter.on_new_cut = self._cut_anew
         self.splits_steps = False
+        self.why_no_own_batches = ""
         self.samples_trained = 0
         self.completed_epochs = 0
         self.compares_batches = self.sharding_enabled
@@ -294,6 +296,10 @@ class MachineData:
     def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
         """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
         step_sampler = self.step_sampler
+        if self.is_elastic and role is None and self.why_no_own_batches:
+            self.sharding_enabled = False
+            step_sampler.cut = for_one_machine(self.why_no_own_batches)
+            return self._gather_shapes(0, 1, step_sampler.cut.word), ""
         if self.is_elastic and role is None:
             # Each machine draws its own batches, so it does not matter how many there are.
             self.wants_split = False

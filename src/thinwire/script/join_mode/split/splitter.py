@@ -47,7 +47,6 @@ from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_first_rank, local_ranks
 from thinwire.sync.common.carried import CarriedStateWatch
-from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in
 
 KEPT_PARTS = 256
 """The number of recent parts that are kept. No step is expected to have more batches than this."""
@@ -105,7 +104,6 @@ class StepSplitter:
         parts: the most recent parts that the script has received.
         count: the total number of parts so far.
         began_at: the time at which the current training got its first part; 0 until then.
-        has_class_loss: whether a first step's loss had a cross-entropy over classes or tokens.
         records_losses: whether `losses` is filled although no other machine needs it.
         losses: the loss scalars of the current step, if the machines are to average them.
         other_parts: queries the machines that compute the other parts.
@@ -151,7 +149,6 @@ class StepSplitter:
         self.can_skip = False
         self.one_machine: Cut | None = None
         self.losses = LossValues()
-        self.has_class_loss = False
         self.records_losses = False
         self.other_parts = OtherParts()
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
@@ -304,8 +301,6 @@ class StepSplitter:
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             self._weights.append(None)
             return
-        if self._activity.has_new_optimizer and not self.has_class_loss:
-            self.has_class_loss = ends_in(loss, CLASS_LOSS)
         graph = LossGraph(loss, self._known_terms[min(len(self._weights), MAX_PROBED_LOSSES)])
         self._reads.pass_begins(graph)
         if not self.decision and self._searched_passes < SEARCHED_PASSES:

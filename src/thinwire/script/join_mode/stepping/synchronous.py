@@ -25,6 +25,7 @@ from thinwire.script.join_mode.process.store import (
     of_first_rank,
     training_driver,
 )
+from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
 from thinwire.script.join_mode.synchronous.additivity import (
@@ -39,6 +40,7 @@ from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.join_mode.synchronous.support import (
     asked_for,
+    can_catch_up,
     has_listener,
     refuse_if_asked,
     setting,
@@ -46,7 +48,7 @@ from thinwire.script.join_mode.synchronous.support import (
     why_unsupported,
 )
 from thinwire.sync.common.memory import compile_kernels
-from thinwire.sync.common.tolerance import why_intolerant
+from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
 from thinwire.sync.costs.admission import why_no_local_steps
 from thinwire.sync.membership.candidate import HAS_ROUNDS
 from thinwire.sync.membership.meeting import read_why_local
@@ -77,6 +79,7 @@ class SynchronousStepping(Stepping):
             MutableMapping[Optimizer, SynchronousSteps], optimizer_registry.follower.synchronous
         )
         self._session: SyncSession | None = None
+        self._has_class_loss = False
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
         self._first_steps: WeakKeyDictionary[Optimizer, FirstStep] = WeakKeyDictionary()
@@ -91,6 +94,11 @@ class SynchronousStepping(Stepping):
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
         data = self._data
+        intolerance = why_intolerant([optimizer], models, self._has_class_loss)
+        may_be_alone = bool(intolerance) and can_catch_up(optimizer)
+        may_be_alone = may_be_alone and self._may_leave_to_one_machine(optimizer, number)
+        if may_be_alone:
+            data.why_no_own_batches = f"{NO_LOADER}. {why_no_local_steps(intolerance)}"
         data.training_begins()
         confirm_split(data)
         if not (self._follower.plain or self._follower.rounds):
@@ -101,9 +109,8 @@ class SynchronousStepping(Stepping):
             refuse_if_asked("its steps are not split")
             return False
         reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
-        intolerance = why_intolerant([optimizer], models, data.splitter.has_class_loss)
         why_alone = ""
-        if reason and intolerance and self._may_leave_to_one_machine(optimizer, number):
+        if reason and may_be_alone:
             why_alone = f"{reason}. {why_no_local_steps(intolerance)}"
         elif reason:
             self._local.explain(reason)
@@ -143,6 +150,22 @@ class SynchronousStepping(Stepping):
             self._local.take_over(steps, optimizer, models)
         return True
 
+    def why_unshared(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
+        """Returns why an optimizer must not take local steps, and cannot even stand by; or ""."""
+        data = self._data
+        if can_catch_up(optimizer) or not data.activity.counts.backward:
+            return ""
+        intolerance = why_intolerant([optimizer], models, self._has_class_loss)
+        is_split = data.is_elastic or data.splits_steps
+        if not (intolerance and is_split and self._may_leave_to_one_machine(optimizer, 0)):
+            return ""
+        cause = why_unsupported(optimizer, models, has_launcher=True)
+        return f"{cause}. {why_no_local_steps(intolerance)}"
+
+    def look_at_loss(self, losses: Any) -> None:
+        """Notes the kind of a loss that precedes an optimizer's first step."""
+        self._has_class_loss = self._has_class_loss or ends_in(losses, CLASS_LOSS)
+
     def _new_session(
         self, optimizer: Optimizer, number: int, models: list[nn.Module], why_local: str
     ) -> SyncSession:
@@ -168,7 +191,7 @@ class SynchronousStepping(Stepping):
         """Returns False if the user or the run's history has chosen local steps."""
         if not self._has_listener or self._optimizer_registry.reporter is None or asked_for():
             return False
-        if self._follower.rounds:
+        if self._follower.rounds or self._data.machines == 1:
             return False
         reason, _ = of_first_rank(partial(_why_run_is_local, optimizer, number), *own_ranks())
         return not reason

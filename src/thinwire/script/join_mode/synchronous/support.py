@@ -69,7 +69,7 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
         return "the optimizer steps inside the backward pass"
     if isinstance(optimizer, LBFGS):
         return "LBFGS depends on the loss of each machine's own samples"
-    if any(map(is_sharded, params)) or type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+    if _is_sharded(optimizer):
         return "the model or its optimizer is sharded among a machine's ranks"
     if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
         return "some weights are complex, or of a tensor subclass"
@@ -81,6 +81,17 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
     if OPEN_BLOCKS:
         return "ranks may run out of inputs in a join() block"
     return ""
+
+
+def can_catch_up(optimizer: Optimizer) -> bool:
+    """Returns whether a script could load the run's state, and pass through steps untrained."""
+    is_stand_in = isinstance(optimizer, ManualSteps | BackwardSteps)
+    return not (is_stand_in or in_backward() or _is_sharded(optimizer) or OPEN_BLOCKS)
+
+
+def _is_sharded(optimizer: Optimizer) -> bool:
+    is_zero = type(optimizer).__name__ == "ZeroRedundancyOptimizer"
+    return is_zero or any(map(is_sharded, params_of(optimizer)))
 
 
 def _trained(params: Sequence[Tensor]) -> list[Tensor]:

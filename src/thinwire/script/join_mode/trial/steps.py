@@ -2,8 +2,8 @@
 
 The script trains alone, but under plans that give it only a part of each step. The sizes take
 turns, so that a job or a machine whose speed drifts affects all of them alike. Then a few whole
-steps with compressed gradients show how few bits the job tolerates. The model is thrown away, and so
-is everything that the script writes.
+steps with compressed gradients show how few bits the job tolerates. The model is thrown away, and
+so is everything that the script writes.
 """
 
 from __future__ import annotations
