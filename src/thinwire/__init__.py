@@ -29,7 +29,6 @@ from importlib import import_module
 from pkgutil import iter_modules
 from typing import TYPE_CHECKING, Any
 
-from thinwire import _moved
 from thinwire.base import value as _value
 from thinwire.version import __version__ as __version__
 
@@ -37,13 +36,13 @@ if TYPE_CHECKING:
     from thinwire._api import *  # noqa: F403
 
 # Stored settings may name a baseline, in a process that has not imported it.
-_value.LAZY_IMPORTS.append(_moved.import_baselines)
+_value.LAZY_IMPORTS.append(lambda: import_module("thinwire.algorithm.baselines"))
 
 
 def __getattr__(name: str) -> Any:
     # Torch takes seconds to import: the command line answers, and stops at Ctrl-C, before that.
     modules = {module.name for module in iter_modules(__path__)}  # noqa: F405
-    if name in modules or _moved.today(f"thinwire.{name}"):
+    if name in modules:
         return import_module(f"thinwire.{name}")
     names = import_module("thinwire._api")
     if name != "__all__" and name not in names.__all__:

@@ -6,9 +6,8 @@ from typing import Any
 
 from thinwire.trainers import lightning
 
-# As a package, so that `thinwire.lightning.strategy` of earlier releases can be imported.
-__path__: list[str] = []
-
 
 def __getattr__(name: str) -> Any:
-    return getattr(lightning, name)
+    if name != "ThinwireStrategy":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return lightning.ThinwireStrategy

@@ -190,10 +190,9 @@ def test_ctrl_c_ends_with_130_and_one_line(run, monkeypatch):
     assert (code, err) == (130, "thinwire: interrupted\n")
 
 
-@pytest.mark.parametrize("module", ["thinwire.cli", "thinwire_cli"])
-def test_python_m_is_the_same_program(module):
+def test_python_m_is_the_same_program():
     ended = subprocess.run(
-        [sys.executable, "-m", module, "--version"],
+        [sys.executable, "-m", "thinwire.cli", "--version"],
         check=False,
         capture_output=True,
         text=True,

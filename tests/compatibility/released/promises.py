@@ -2,7 +2,8 @@
 
 python -m tests.compatibility.released.promises    # prints the lines that the file lacks
 
-At a release, add those lines that the manual documents. Never remove or change a line.
+At a release, add those lines that the manual documents. Remove or change a line only together with
+an upgrade step in the changelog.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ import io
 import json
 import re
 import tempfile
-import warnings
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
@@ -30,11 +30,11 @@ RELEASED = set(Path(__file__).with_suffix(".txt").read_text(encoding="utf-8").sp
 
 MODULES = {
     "thinwire": (),
+    "thinwire.algorithm.topology": (),
     "thinwire.hub.settings": ("HubSettings",),
     "thinwire.kernels": ("use",),
     "thinwire.ledger": ("Ledger", "conservation_error"),
     "thinwire.runs": (),
-    "thinwire.topology": (),
     "thinwire.transport": ("Paced",),
     "thinwire.value": ("Value",),
 }
@@ -49,10 +49,8 @@ EXTRAS = {
 
 def core() -> set[str]:
     """Returns the lines of everything that needs no extra."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # An old module name still counts.
-        lines = {line for path, names in MODULES.items() for line in module_lines(path, names)}
-        return {*lines, *_example_lines(), *_run_lines(), *_command_line_lines()}
+    lines = {line for path, names in MODULES.items() for line in module_lines(path, names)}
+    return {*lines, *_example_lines(), *_run_lines(), *_command_line_lines()}
 
 
 def module_lines(path: str, names: Iterable[str] = ()) -> Iterator[str]:

@@ -49,7 +49,7 @@ ROOMS = (
     ("sync.common",),
     ("sync.connect",),
     ("script",),
-    ("_api", "_moved", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
+    ("_api", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),
     ("cli",),
 )

@@ -342,10 +342,5 @@ PATCHES = {
             "base.private_apis.torchft:set_executor base.private_apis.torchft:gloo_at",
         ),
     ],
-    "`import thinwire`": [
-        Patch(
-            "Python's import system", "finds thinwire's moved modules", "_moved: _moved:exec_module"
-        ),
-    ],
 }
 """The patches, by what a program must use to get them."""

@@ -27,8 +27,8 @@ MODULES = {
     ".".join(path.relative_to(SRC).with_suffix("").parts).removesuffix(".__init__"): path
     for path in files()
 }
-TABLES = {PACKAGE, f"{PACKAGE}._api", f"{PACKAGE}._moved"}
-"""They look up any public or moved name for a program, so they count as importing every module."""
+TABLES = {PACKAGE, f"{PACKAGE}._api"}
+"""They look up any public name for a program, so they count as importing every module."""
 COMPUTED = {
     f"{PACKAGE}.kernels": {f"{PACKAGE}.kernels.{name}" for name in ("reference", "cpu", "gpu")},
 }
@@ -117,7 +117,7 @@ def test_every_import_by_a_computed_name_is_accounted_for() -> None:
         "if TYPE_CHECKING:\n    from thinwire.algorithm.outer import Outer",
         "from . import schedules",
         "from thinwire import TopK",
-        "from thinwire._moved import BASELINES",
+        "from thinwire._api import TopK",
     ],
 )
 def test_a_cycle_is_seen(graph: Graph, source: str) -> None:

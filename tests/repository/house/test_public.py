@@ -8,7 +8,6 @@ from importlib import import_module
 import pytest
 
 from tests.repository.house.house_source import SRC
-from thinwire._moved import MOVED
 from thinwire.algorithm.presets import PRESETS
 
 ROOT = SRC.parent
@@ -50,10 +49,6 @@ def test_the_manual_and_the_examples_use_only_public_names() -> None:
 def test_a_private_name_is_seen() -> None:
     text = "from thinwire.a import b, c  # d\ntw.e.f(tw.G.h)\nfrom thinwire import (\n    i,\n)"
     assert used_in(text) == {"thinwire.a.b", "thinwire.a.c", "thinwire.e.f", "thinwire.i"}
-
-
-def test_a_private_module_that_moves_gets_no_stub() -> None:
-    assert len(MOVED) == 47
 
 
 def test_the_reference_and_the_docstrings_mark_the_same_baselines() -> None:
