@@ -31,6 +31,7 @@ from bench import stored_tables
 from bench.netlab.lab import NET, Lab, own_counters
 from thinwire.base.encryption import make_key_file
 from thinwire.cli.signals import run_program
+from thinwire.transport.ranks import Alone
 
 ADDRESS = f"{NET}.1:7077"
 RATE, TRIP, PAUSE = 1e8, 0.05, 1.0
@@ -169,7 +170,7 @@ def main() -> int:
 
     def work() -> None:
         # Loads what each forked worker would else load for itself.
-        learner(0.1, 0, tw.transport.Alone()).step()
+        learner(0.1, 0, Alone()).step()
         for name in chosen:
             stored_tables.record(
                 "lines", name, f"python -m bench.port {name}", list(TABLES[name]())

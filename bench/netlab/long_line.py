@@ -33,6 +33,7 @@ from bench import stored_tables
 from bench.netlab.lab import NET, Lab
 from thinwire.base import units
 from thinwire.cli.signals import run_program
+from thinwire.transport.ranks import Alone
 
 STREAMS = "| hosts | rate | round trip | loss | MB a host | ideal | plain TCP | round | ratio |"
 TRIPS = "| workers | start | `Snapshots.resume` | a round | a round with `late=3` |"
@@ -93,7 +94,7 @@ def trips(rounds: int) -> dict[str, Any]:
     """Runs in each host: times a start, and rounds of the default with `Snapshots`."""
     made: list[tuple[torch.nn.Module, tw.LocalSGD]] = []
     # A worker alone loads the kernels, which is not what is counted here.
-    learner(4096, **tw.qsparse_local_sgd(H=1), group=tw.transport.Alone())[1].step()
+    learner(4096, **tw.qsparse_local_sgd(H=1), group=Alone())[1].step()
 
     def start() -> None:
         made.append(learner(4096, **tw.qsparse_local_sgd(H=1)))

@@ -133,7 +133,8 @@ def test_who_is_left_out_owes_what_it_owed_and_the_others_speak_as_ever(name) ->
     pair = make(name, "raise", N=2)
     for rank in range(2):
         state = run.shells[rank].state_dict()
-        pair.shells[rank].load_state_dict({**state, "settings": pair.shells[rank].settings()})
+        settings = pair.shells[rank].worker.agreed_settings
+        pair.shells[rank].load_state_dict({**state, "settings": settings})
         pair.nets[rank].load_state_dict(run.nets[rank].state_dict())
     pair.done = run.done
     poison(run, 2)

@@ -18,6 +18,7 @@ import thinwire as tw
 from thinwire import LocalSGD
 from thinwire.algorithm.ledger import Ledger, conservation_error, fold
 from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import difference
 from thinwire.elastic import Elastic
 from thinwire.elastic.history import TermId
 from thinwire.elastic.meet import ElasticCoroutine, QuorumRank, QuorumRequest
@@ -347,7 +348,7 @@ class Group:
                 sent = [t for t in standing.attempts if not t.counted]
                 counts = [t for t in sent if history.decided(t.round) == t.generation]
                 if counts:
-                    delta = optimizer.delta(state.anchor)
+                    delta = difference(state.anchor, optimizer.worker.params)
                     exchange_state, entry = fold(optimizer.exchange, delta, exchange_state)
                     ledger.book(entry)
                 standing.move(history, exchange_state.get("residual"), ledger)

@@ -23,8 +23,6 @@ USES = {
     "hf": "from transformers import Trainer; import accelerate, thinwire.huggingface",
     "hub": "import thinwire.hub.server, thinwire.hub.metrics",
     "lightning": "from thinwire.lightning import ThinwireStrategy",
-    "private": "import cryptography.hazmat.primitives.ciphers.aead",
-    "port": "import thinwire.transport.listener.listener, cryptography",
     "recipes": "import torchvision.models, matplotlib.pyplot",
     "report": "import matplotlib.pyplot, thinwire.cli.report.figures",
     "s3": "import fsspec; fsspec.get_filesystem_class('s3')",

@@ -113,11 +113,6 @@ class Ledger:
         self.applied = self.applied + sign * entry.applied
         self.forgotten = self.forgotten + sign * entry.forgotten
 
-    @property
-    def said(self) -> Tensor:
-        """An alias of `applied`, which is stored as "said" in `books()` and `state_dict()`."""
-        return self.applied
-
     def state_dict(self) -> dict[str, Tensor]:
         """Returns the sums so far, from which `load_state_dict` continues."""
         names = ("start", "updates", "said", "forgotten")

@@ -1,6 +1,6 @@
 """Link: the network connection of one worker, as a value, and how it delays and loses frames.
 
-`transport.Paced` imposes a link on a real process group, by waiting; `simulate.virtual_time` does
+`tw.Paced` imposes a link on a real process group, by waiting; `simulate.virtual_time` does
 so in virtual time. Both count the same bytes at the same rate.
 """
 

@@ -22,7 +22,6 @@ from thinwire.algorithm.exchange import Exchange
 from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.outer import Outer
 from thinwire.algorithm.stats import RoundReport, Stats
-from thinwire.base import flat
 from thinwire.base.arguments import known_names
 from thinwire.base.command import ON_ROUNDS
 from thinwire.base.private_apis.torch import (
@@ -545,7 +544,7 @@ class LocalSGD(torch.optim.Optimizer):
         """Returns the user-facing attribute names. The names in `PLUMBING` work but are hidden."""
         return sorted({*super().__dir__()} - PLUMBING)
 
-    # For code that drives several workers in one process, and for scripts written for old versions.
+    # For code that drives several workers in one process.
 
     def steps(self, closure: Closure | None = None) -> CommCoroutine[Any]:
         """Like `step`, as a coroutine that the caller drives."""
@@ -563,14 +562,6 @@ class LocalSGD(torch.optim.Optimizer):
     def join(self) -> CommCoroutine[None]:
         """Returns a coroutine in which all ranks agree on the settings and initial parameters."""
         return join(self.worker)
-
-    def settings(self) -> dict[str, Any]:
-        """Returns the settings that must be equal on all ranks, as plain data."""
-        return self.worker.agreed_settings
-
-    def delta(self, anchor: Tensor) -> Tensor:
-        """Returns how far local steps have moved the parameters from the anchor, (d,) float32."""
-        return flat.difference(anchor, self.worker.params)
 
     def _begin_step(self, call: str) -> None:
         self.cycle.check_own_weights(call)
@@ -625,8 +616,8 @@ class LocalSGD(torch.optim.Optimizer):
         self.state = self.inner.state
 
 
-PLUMBING = {"steps", "steps_beside", "join", "settings", "delta", "saver", "resumer", "cycle"}
-"""Attributes for internal use and for older scripts, which are hidden from tab completion."""
+PLUMBING = {"steps", "steps_beside", "join", "saver", "resumer", "cycle"}
+"""Attributes for internal use, which are hidden from tab completion."""
 
 
 def _name_machines(members: Membership) -> None:

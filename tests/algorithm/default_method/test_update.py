@@ -292,7 +292,8 @@ def test_a_state_that_does_not_fit_leaves_the_method_alone() -> None:
     worker = cluster_of(2, **tw.isoloco(H=2))[0][0]
     with pytest.raises(tw.ConfigError, match="H"):
         worker.load_state_dict(state)
-    assert (worker.outer, worker.settings()["outer"]) == (tw.Evened(), tw.Evened().to_json())
+    assert worker.outer == tw.Evened()
+    assert worker.worker.agreed_settings["outer"] == tw.Evened().to_json()
 
 
 def test_a_round_is_applied_before_the_next_one_begins_also_with_a_schedule() -> None:

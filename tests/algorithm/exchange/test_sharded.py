@@ -15,7 +15,7 @@ from tests.local_steps.runtime.runtime_cases import close
 from thinwire import QSGD, Identity, RandK, Sign, TopK, TwoLevel
 from thinwire.algorithm.compress import ByTensor
 from thinwire.algorithm.serialization.frame import Kind
-from thinwire.base.flat import Spans
+from thinwire.base.flat import Spans, difference
 
 SPANS = Spans(("w", "none", "scalar", "b"), ((30, 30), (0,), (), (99,)))
 SPARSE = TopK(density=0.05) >> TwoLevel()
@@ -150,7 +150,7 @@ def test_five_workers_go_on_after_a_nan(policy: str) -> None:
     cluster, start = tw.LockStep(workers), workers[0].anchor.clone()
     for rank, worker in enumerate(workers):
         learn(worker, rank, 0)
-    others = torch.stack([worker.delta(start) for worker in workers[1:]]).mean(0)
+    others = torch.stack([difference(start, each.worker.params) for each in workers[1:]]).mean(0)
     workers[0].param_groups[0]["params"][1].data[0] = torch.nan
     cluster.sync()
     for worker in workers:

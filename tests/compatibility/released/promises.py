@@ -35,7 +35,6 @@ MODULES = {
     "thinwire.kernels": ("use",),
     "thinwire.ledger": ("Ledger", "conservation_error"),
     "thinwire.runs": (),
-    "thinwire.transport": ("Paced",),
     "thinwire.value": ("Value",),
 }
 """The public modules with their public names; no name stands for all of `__all__`."""

@@ -174,7 +174,7 @@ def test_constant_buffers_change_nothing_in_frames_settings_and_state() -> None:
         run.steps(3)
     auto, local = (run.shells[0] for run in runs)
     assert frames[0] == frames[1] != []
-    assert auto.settings() == local.settings()
+    assert auto.worker.agreed_settings == local.worker.agreed_settings
     assert auto.state_dict().keys() == local.state_dict().keys()
 
 
