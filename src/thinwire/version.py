@@ -1,4 +1,4 @@
-"""Which release this is, and with which others it can train.
+"""Which release this is. Machines train together only if they have the same release.
 
 The commit with the tag v0.3.0 has the version 0.3.0. Any other is named by the release that it
 leads to, its day and its hash: 0.3.0.dev20270103+gac762224. That needs no history, so every copy of
@@ -22,10 +22,10 @@ tests/test_version.py fails until you do.
 """
 
 COMPATIBILITY = 2
-"""Workers and hubs train together if they have the same number, whatever their versions are.
+"""The generation of frames and arithmetic, in which two commits of one release may differ.
 
-Raise it when a change would let replicas of two releases drift apart: other frames, other
-arithmetic, another order of messages, or a hub.proto that older hubs misread.
+Raise it when a change would let their replicas drift apart: other frames, other arithmetic, another
+order of messages, or a hub.proto that older hubs misread. A bucket's run stores it, too.
 tests/compatibility/golden/test_golden_compatibility.py ties it to the golden frames and results.
 """
 
@@ -34,6 +34,16 @@ COMMIT_FORMAT = "%ct %H %(describe:tags=true,match=v[0-9]*)"
 
 ARCHIVED = "$Format:%ct %H %(describe:tags=true,match=v[0-9]*)$"
 """`git archive` writes the same here; see .gitattributes."""
+
+
+def release_of(version: str) -> str:
+    """Returns the release that a version is, or leads to.
+
+    Example:
+        >>> release_of("0.3.0.dev20270103+gac762224"), release_of("0.3.0")
+        ('0.3.0', '0.3.0')
+    """
+    return version.partition(".dev")[0]
 
 
 def _find(source: Path) -> str:

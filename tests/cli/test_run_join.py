@@ -27,6 +27,7 @@ from thinwire.cli.join.options import JoinOptions, check, parse_join_options
 from thinwire.cli.join.resize import settle_size
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import open_place
+from thinwire.version import RELEASE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
@@ -306,6 +307,21 @@ def test_a_run_of_an_earlier_release_that_has_ended_is_done(machines: Machines) 
     assert ("has ended" in run.stderr.read(), run.wait(30)) == (True, 0)
 
 
+@pytest.mark.parametrize("release", ["", "9.9"])
+def test_a_machine_does_not_join_one_of_another_release(machines: Machines, release: str) -> None:
+    other = registry_of(1)
+    heartbeat = Heartbeat("training", run=other.seed, start=1, release=release).to_bytes()
+    other.write(registry.HEARTBEATS, 1, (1, 0, 1), heartbeat)
+    run = machines.start("--join run --machine 0/2 true")
+    for beat in range(1, 600):
+        if run.poll() is not None:
+            break
+        other.write(registry.HEARTBEATS, 1, (1, beat, 1), heartbeat)
+        time.sleep(0.1)
+    assert run.poll() == 2
+    assert "machine 1 has another release of thinwire" in run.stderr.read()
+
+
 def test_a_run_keeps_its_seed_in_a_store_that_lets_old_objects_expire() -> None:
     first = registry_of(0)
     first.write(registry.HEARTBEATS, 0, (1, 1, 1), Heartbeat(run=first.seed).to_bytes())
@@ -337,9 +353,8 @@ def test_a_command_that_began_in_a_new_run_starts_again_in_the_one_that_lives(ma
     holder.back_up(copy)
     holder.store = open_place("run")
     assert holder.restore(copy)
-    holder.write(
-        registry.HEARTBEATS, 1, (1, 1, 1), Heartbeat("training", run=holder.seed).to_bytes()
-    )
+    heartbeat = Heartbeat("training", run=holder.seed, release=RELEASE)
+    holder.write(registry.HEARTBEATS, 1, (1, 1, 1), heartbeat.to_bytes())
     assert int(run.stdout.readline()) == holder.seed
 
 

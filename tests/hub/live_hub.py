@@ -24,7 +24,7 @@ from thinwire.hub.hub_pb2 import Down, Hello, Up
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
 from thinwire.local_steps.worker.parameters import named_parameters
-from thinwire.version import COMPATIBILITY
+from thinwire.version import COMPATIBILITY, __version__
 
 SETTINGS = HubSettings(
     H=2,
@@ -138,7 +138,7 @@ def hello(hub: Live, name: str = "rude", **more: Any) -> Up:
     """The first word of a worker that joins."""
     about = json.dumps(hub.server.description)
     fields = {"protocol": COMPATIBILITY, "worker": name, "weight": 1.0, "description": about}
-    return Up(hello=Hello(**{**fields, **more}))
+    return Up(hello=Hello(**{**fields, "release": __version__, **more}))
 
 
 class Lines(logging.Handler):

@@ -201,7 +201,7 @@ def test_each_wrong_caller_is_told_why_with_a_code_of_its_own(tmp_path: Path, lo
 
         at = lambda **o: Address(**{"run": run, "round": 2, "rank": member.number, **o})
         said = {
-            "version": rude.say(hello(hub, protocol=0)),
+            "version": rude.say(hello(hub, release="0.0.1")),
             "another run": update(seal(Kind.UPDATE, at(run=run ^ 1), body)),
             "replayed": update(seal(Kind.UPDATE, at(round=0), body)),
             "altered": update(seal(Kind.UPDATE, at(), body)[:-1] + b"?"),
@@ -212,7 +212,7 @@ def test_each_wrong_caller_is_told_why_with_a_code_of_its_own(tmp_path: Path, lo
             "no message": rude.say(b"\xff\xff\xff"),
         }
         words = {
-            "version": "an older protocol version, 0; this hub has 2",
+            "version": "the worker has thinwire 0.0.1, and this hub has",
             "another run": "belongs to run",
             "replayed": "applied before",
             "altered": "checksum",

@@ -23,7 +23,7 @@ from tests.hub.live_hub import SETTINGS, AccessControl, Live, Rude, join, live, 
 from thinwire.algorithm.serialization.body import pack
 from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.hub.hub_pb2 import Beat, Hello, Piece, Up
-from thinwire.version import COMPATIBILITY
+from thinwire.version import COMPATIBILITY, __version__
 
 TOKEN = "a long secret"
 
@@ -61,7 +61,8 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
     run, C = hub.server.core.run, SETTINGS.compressor
     body = pack(C.compress(torch.randn(d), tw.Key(0), hub.server.spans), C)
     text = json.dumps(hub.server.description)
-    back = Up(hello=Hello(protocol=COMPATIBILITY, worker="known", weight=1.0, run=run))
+    known = Hello(protocol=COMPATIBILITY, release=__version__, worker="known", weight=1.0, run=run)
+    back = Up(hello=known)
     good = Address(run, member.sequence, member.number)
     frame = seal(Kind.UPDATE, good, body)
 
@@ -98,6 +99,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
                     Up(
                         hello=Hello(
                             protocol=COMPATIBILITY,
+                            release=__version__,
                             worker="new",
                             weight=1.0,
                             description=cut or "{",

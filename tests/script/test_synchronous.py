@@ -12,15 +12,12 @@ import torch
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
 from tests.helpers import forked
 from tests.helpers.ports import free_port
-from tests.integration.groups.test_versions import source_of
-from tests.repository.house.house_source import SRC
 from tests.script.test_come_and_go import thinwire
 from thinwire.cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 SCRIPT = Path(__file__).with_name("synchronous_script.py")
 SYNCHRONOUS = "the machines take synchronous steps"
-LAST_WITH_STORED_GRADIENTS = "e27490b2"
 
 
 class Run:
@@ -32,12 +29,11 @@ class Run:
         self.port = free_port()
         self.style = "plain"
         self.steps = 40
-        self.python = []
         Path("train.py").write_text(SCRIPT.read_text())
 
     def command(self, out):
         has_trainer = self.style in ("accelerate", "lightning")
-        python = self.python or forked.script(has_trainer, 2 if "ranks" in self.style else 1)
+        python = forked.script(has_trainer, 2 if "ranks" in self.style else 1)
         return [*python, "train.py", self.style, out, str(self.steps)]
 
     def listen(self, options=""):
@@ -383,21 +379,6 @@ def test_one_machine_that_asks_for_local_steps_gets_them_for_all(run) -> None:
     for log in logs:
         assert "the machines take local steps, since the command has --sync updates" in log, log
         assert SYNCHRONOUS not in log
-    assert run.distance(0, 1) < 1
-
-
-@pytest.mark.in_ci("joins")
-@pytest.mark.parametrize("role", ["listens", "joins"])
-def test_a_release_without_peer_connections_gets_local_steps(run, role, tmp_path) -> None:
-    sources = [source_of(LAST_WITH_STORED_GRADIENTS, tmp_path), SRC]
-    run.python = [sys.executable]
-    run.monkeypatch.setenv("MEET", "2")
-    run.monkeypatch.setenv("PYTHONPATH", str(sources[role == "joins"]))
-    first = run.listen()
-    run.monkeypatch.setenv("PYTHONPATH", str(sources[role == "listens"]))
-    _, logs = ended(first, run.join())
-    for log in logs:
-        assert "has another release of thinwire" in log, logs
     assert run.distance(0, 1) < 1
 
 

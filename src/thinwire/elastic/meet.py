@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from isal.isal_zlib import crc32
 
-from thinwire.algorithm.exchange.consensus import HELLO_BOUND, difference, note_releases
+from thinwire.algorithm.exchange.consensus import HELLO_BOUND, difference
 from thinwire.algorithm.serialization.frame import Address, Kind, seal, unseal
 from thinwire.elastic.history import TermId
 from thinwire.errors import FrameError, TransportError
@@ -195,7 +195,6 @@ def quorum_handshake(
         _, body = unseal(frames[other], Address(0, 0, other, MEET_PART), Kind.HELLO)
         hellos.append(_read(body, other))
         fingerprint = crc32(body, fingerprint)
-    note_releases(own, {f"worker {hello['name']!r}": hello for hello in hellos})
     return hellos, fingerprint
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
-from thinwire.algorithm.exchange.consensus import note_release, sender_version
+from thinwire.algorithm.exchange.consensus import sender_version
 from thinwire.algorithm.serialization.frame import address_of
 from thinwire.algorithm.serialization.statistics import (
     Layers,
@@ -48,7 +48,7 @@ from thinwire.hub.protocol import RejectCode, Rejected, one_line
 from thinwire.hub.settings import Description, difference, read_description
 from thinwire.hub.state import MOST_MEMBERS
 from thinwire.hub.statistics import read_layout
-from thinwire.version import COMPATIBILITY, __version__
+from thinwire.version import COMPATIBILITY, __version__, release_of
 
 FIRST_WORD = 20.0
 """Seconds within which a new stream must send its hello."""
@@ -81,18 +81,15 @@ async def handshake(word: Awaitable[Any]) -> Hello:
     return hello
 
 
-def check_release(caller: Hello | SettingsRequest) -> str:
-    """Returns the caller's version of thinwire; raises a Rejected if it cannot train with ours."""
-    release = sender_version({"release": caller.release or "0.1.0"})
-    if caller.protocol != COMPATIBILITY:
-        older = "an older" if caller.protocol < COMPATIBILITY else "a newer"
+def check_release(caller: Hello | SettingsRequest) -> None:
+    """Raises a Rejected if the caller has another release of thinwire, or other frames."""
+    theirs = sender_version({"release": caller.release or "0.1.0"})
+    if release_of(theirs) != release_of(__version__) or caller.protocol != COMPATIBILITY:
         raise Rejected(
             RejectCode.VERSION,
-            f"the worker has {older} protocol version, {caller.protocol}; this hub has "
-            f"{COMPATIBILITY} (thinwire {release} against {__version__}). Install the same version "
-            "on both sides",
+            f"the worker has thinwire {theirs}, and this hub has {__version__}. Install the same "
+            "version on both sides",
         )
-    return release
 
 
 def check_hello(hello: Hello, description: Description) -> None:
@@ -423,7 +420,6 @@ class Service(HubServicer):
         if self.closing.is_set():
             raise Rejected(RejectCode.AGAIN, GOING)
         check_hello(hello, self.description)
-        note_release(f"worker {hello.worker!r}", check_release(hello))
         if hello.description:
             about = json.loads(hello.description)
             self._alike.check_frozen(hello.worker, about.get("frozen"))

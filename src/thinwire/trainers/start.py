@@ -158,8 +158,8 @@ def _share(
         raise ConfigError(verdict["error"])
     if verdict["loaded"] and not info["loaded"]:
         lacks()
-    apart, root = [local(named[number][1]) for number in verdict["apart"]], verdict["root"]
-    chain = verdict.get("chain", [*range(root, N), *range(root)])
+    apart = [local(named[number][1]) for number in verdict["apart"]]
+    chain = verdict["chain"]
     if chain == list(range(N)):
         yield from adopt_all(apart, 0, rank, N)
     elif trouble := (yield from send_tensors(apart, chain, rank, 0)):
@@ -179,15 +179,12 @@ def _judge_start(infos: list[Info]) -> Info:
     told = [info.get("told") for info in infos]
     root = max(range(len(infos)), key=lambda rank: infos[rank]["loaded"])
     chain = [*range(root, len(infos)), *range(root)]
-    # Ranks of an earlier version name no machine, and expect that order.
-    if all("machine" in info for info in infos):
-        # Machine by machine, so that the weights cross each link once.
-        machines = numbered([info["machine"] for info in infos])
-        chain.sort(key=lambda rank: (machines[rank] != machines[root], machines[rank]))
+    # Machine by machine, so that the weights cross each link once.
+    machines = numbered([info["machine"] for info in infos])
+    chain.sort(key=lambda rank: (machines[rank] != machines[root], machines[rank]))
     return {
         "apart": apart,
         "chain": chain,
-        "root": root,
         "loaded": infos[root]["loaded"],
         "name": os.urandom(8).hex(),
         "told": told,

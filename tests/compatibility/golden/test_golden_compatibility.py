@@ -1,4 +1,4 @@
-"""Releases with the same COMPATIBILITY write the same frames and compute the same bits.
+"""Commits with the same COMPATIBILITY write the same frames and compute the same bits.
 
 compatibility-N.json holds a digest of each golden frame and of each short run below. Add a line for
 a new one. Never change a line: raise COMPATIBILITY, and write the file of the new number.

@@ -13,9 +13,7 @@ import thinwire as tw
 from tests.integration.groups.ways import H, Me, net
 from thinwire import version
 from thinwire.algorithm.exchange.consensus import digest
-from thinwire.local_steps.runtime import handshake
 from thinwire.trainers.site_ddp import SiteDDP
-from thinwire.version import COMPATIBILITY
 
 
 class Loop:
@@ -84,15 +82,12 @@ def has_another_release(me: Me, release: str, number: int) -> dict[str, Any]:
     """Trains, with worker 1 as that release. In a bucket, worker 0 creates the run."""
     if me.rank == 1:
         version.__version__, version.COMPATIBILITY = release, number
-        if release == "0.1.0":  # Its hello has no such field.
-            whole = handshake.hello
-            handshake.hello = lambda *a: {k: v for k, v in whole(*a).items() if k != "release"}
         if me.way == "bucket":
             me.meet("created")
     loop = Loop(me, together=False)
     if me.rank == 0 and me.way == "bucket":
         me.meet("created")
-    if number != COMPATIBILITY and me.way != "elastic":
+    if me.way != "elastic":
         return {}
     me.meet("joined")
     loop.train(20)

@@ -18,7 +18,6 @@ from tests.helpers.optimizers import noise
 from tests.helpers.programs import other_engine
 from tests.helpers.waiting import until
 from tests.integration.groups.ways import Me
-from thinwire.local_steps.store_rounds import membership
 
 SHAPES = {"a": (48, 33), "b": (33,), "c": (2, 40), "d": (1, 5, 7), "e": (40, 64), "frozen": (9, 6)}
 
@@ -95,14 +94,3 @@ def trains(
         end = {name: whole(p) for name, p in model.named_parameters()}
         optimizer.leave()
     return {"end": end, "first": first, "unwritten": unwritten, "held": dict(optimizer.stats.held)}
-
-
-def beside_an_earlier_release(me: Me) -> dict[str, Any]:
-    """The first worker takes an update in parts for damaged, as releases without them do."""
-    from thinwire.algorithm.serialization.frame import Kind, unseal
-    from thinwire.local_steps.store_rounds import manifests
-
-    if me.rank == 0:
-        membership.STARTED = b"started"
-        manifests.unseal = lambda frame, at, *_: unseal(frame, at, Kind.UPDATE)
-    return trains(me, [(1, "copies"), (2, "copies")], tw.isoloco(H=2), steps=2)

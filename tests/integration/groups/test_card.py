@@ -129,13 +129,11 @@ def test_a_forward_pass_reads_the_weights_only_after_a_load(tmp_path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
+def test_first_weights_go_machine_by_machine() -> None:
     infos = [{"tensors": [], "loaded": [], "machine": [name, ""]} for name in "abab"]
     assert _judge_start(infos)["chain"] == [0, 2, 1, 3]
     infos[3]["loaded"] = [1, 0]
     assert _judge_start(infos)["chain"] == [3, 1, 0, 2]
-    del infos[0]["machine"]
-    assert _judge_start(infos)["chain"] == [3, 0, 1, 2]
 
 
 @rare

@@ -138,13 +138,6 @@ def test_a_nan_on_one_rank_stops_its_machine_and_not_the_others(tmp_path) -> Non
     assert "'a'" in ranks[0].error
 
 
-def test_a_machine_says_that_an_earlier_release_cannot_read_its_updates(tmp_path) -> None:
-    with run_of("bucket", tmp_path, N=3) as run:
-        _, *ranks = run.start(jobs.beside_an_earlier_release)
-    assert all("ranks [0] of the run in" in end.error for end in ranks)
-    assert all("an earlier release of thinwire" in end.error for end in ranks)
-
-
 def test_a_state_with_a_lost_piece_gives_way_to_the_one_before(tmp_path, caplog) -> None:
     found = trained(tmp_path, [(2, "rows")], method=tw.isoloco(H=2), sliced=True)
     folders = sorted((tmp_path / "bucket/pieces").iterdir())

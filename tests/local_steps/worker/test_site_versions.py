@@ -7,10 +7,6 @@ from thinwire.local_steps.worker.site import difference_in_site
 HELLO = {"thinwire": "0.1.0 (frames 4)", "settings": {}, "tensors": [], "shares": []}
 
 
-def test_ranks_of_a_site_may_have_compatible_releases() -> None:
-    assert difference_in_site([HELLO, {**HELLO, "release": "0.2+gabc"}]) is None
-
-
-def test_a_site_names_both_releases_if_they_are_incompatible() -> None:
-    found = difference_in_site([HELLO, {**HELLO, "thinwire": "compatibility 3", "release": "0.3"}])
+def test_a_site_names_both_releases_if_they_differ() -> None:
+    found = difference_in_site([HELLO, {**HELLO, "release": "0.3"}])
     assert "rank 1 differs from rank 0 in the version of thinwire: 0.3 against 0.1.0" in found

@@ -269,7 +269,8 @@ def test_a_name_that_means_loopback_on_the_first_machine_is_pointed_out(machines
 def test_two_versions_are_told_apart(machines) -> None:
     other = machines.folder / "other" / "thinwire"
     shutil.copytree(Path(thinwire.__file__).parent, other, dirs_exist_ok=True)
-    (other / "version.py").write_text('COMPATIBILITY, __version__ = 1, "0.0.1"\n')
+    with (other / "version.py").open("a") as file:
+        file.write('COMPATIBILITY, __version__ = 1, "0.0.1"\n')
     for result in machines.both("thinwire doctor", PYTHONPATH=str(other.parent)):
         assert result.code == 1
         assert f"attic has thinwire {thinwire.__version__}, and cellar has 0.0.1" in result.text

@@ -14,7 +14,6 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache
 from hashlib import sha256
 from itertools import pairwise, zip_longest
 from typing import Any, NamedTuple
@@ -38,7 +37,6 @@ from thinwire.algorithm.serialization.frame import (
 from thinwire.base import host, piecewise
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
-from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
 from thinwire.kernels import conventions
@@ -83,7 +81,7 @@ def hello(
     number = version.COMPATIBILITY
     return {
         **({"still": still} if still else {}),
-        # This text must be equal on all workers. Release 0.1.0 spells compatibility 2 differently.
+        # Stored runs have this text in their fingerprint, so it keeps the spelling of 0.1.0.
         "thinwire": "0.1.0 (frames 4)" if number == 2 else f"compatibility {number}",
         "release": version.__version__,
         "settings": settings,
@@ -98,30 +96,15 @@ def sender_version(hello: Info) -> str:
 
 
 def other_version(mine: Info, theirs: Info) -> str | None:
-    """Returns an error text if the two hellos come from incompatible versions, else None."""
-    if mine.get("thinwire") == theirs.get("thinwire"):
+    """Returns an error text if two hellos differ in their release or `COMPATIBILITY`, else None."""
+    own_version, their_version = sender_version(mine), sender_version(theirs)
+    is_same_release = version.release_of(own_version) == version.release_of(their_version)
+    if is_same_release and mine.get("thinwire") == theirs.get("thinwire"):
         return None
     return (
-        f"the version of thinwire: {sender_version(theirs)} against {sender_version(mine)}, "
-        "whose frames or arithmetic differ; install one version everywhere"
+        f"the version of thinwire: {their_version} against {own_version}; install one version "
+        "everywhere"
     )
-
-
-def note_releases(local_hello: Info, hellos: dict[str, Info]) -> None:
-    """Logs which of the named workers run a different but compatible release."""
-    for name, info in hellos.items():
-        if "thinwire" in info and other_version(local_hello, info) is None:
-            note_release(name, sender_version(info))
-
-
-@lru_cache(maxsize=1024)  # Logs only once, although an elastic group compares in every round.
-def note_release(name: str, release: str) -> None:
-    """Logs a message if a worker or stored run has a different release than this process."""
-    if release != version.__version__:
-        LOG.info(
-            "%s has thinwire %s, and this process has %s. Their frames and arithmetic are the "
-            "same, so they can train together", name, release, version.__version__,
-        )  # fmt: skip
 
 
 def agree(
@@ -369,9 +352,7 @@ def _read(frame: Bytes, at: Address) -> Info:
 
 
 def _judge_hellos(hellos: list[Info]) -> Info:
-    hellos = [_checked_hello(info) for info in hellos]
-    note_releases(hellos[ROOT], {f"rank {rank}": info for rank, info in enumerate(hellos)})
-    return judge(hellos)
+    return judge([_checked_hello(info) for info in hellos])
 
 
 def _checked_hello(info: Info) -> Info:

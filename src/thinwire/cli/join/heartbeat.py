@@ -60,6 +60,7 @@ class Heartbeat:
         warnings: the names of the warnings that the script has logged.
         peer_port: the HOST:PORT at which other machines can call this one; "" if they cannot.
         restarts: whether the launcher has `--restart`.
+        release: the launcher's release of thinwire; "" if it does not tell.
     """
 
     state: State = "starting"
@@ -106,6 +107,7 @@ class Heartbeat:
     is_stalled: bool = False
     peer_port: str = ""
     restarts: bool = False
+    release: str = ""
 
     @property
     def step_of_run(self) -> int:
@@ -164,7 +166,7 @@ class Heartbeat:
         exchange = values.get("exchange", ())
         if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
             values.pop("exchange", None)
-        for name in values.keys() & {"reason", "error"}:
+        for name in values.keys() & {"reason", "error", "release"}:
             values[name] = one_line(values[name], MAX_REASON)
         return Heartbeat(**values)
 

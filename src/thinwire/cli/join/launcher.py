@@ -47,6 +47,7 @@ from thinwire.cli.old_runs import cannot_move
 from thinwire.cli.signals import Interrupted
 from thinwire.coordination.machine.channel import NEW_EXPERIMENT, State, Status
 from thinwire.errors import ConfigError
+from thinwire.version import RELEASE
 
 TIMEOUT_AFTER_SIGNAL = 1.0
 """Seconds for which a machine that was told to stop tries to send its last heartbeat."""
@@ -250,6 +251,7 @@ class Launcher:
             )  # fmt: skip
         seed = registry.open(self._machine, self._options.creates)
         registry.call(registry.poll)
+        self._check_same_release()
         self._check_same_route()
         start = self._admit(seed)
         finisher = registry.call(registry.finisher)
@@ -307,6 +309,7 @@ class Launcher:
             may_replace=may_replace,
             reached=last.reached,
             restarts=self._options.restarts,
+            release=RELEASE,
         )
         with self._host.new_command() as command:
             kills = self._hang_kills if self._options.restarts else None
@@ -375,6 +378,18 @@ class Launcher:
         registry.call(
             lambda: registry.write(HEARTBEATS, self._machine, version, heartbeat.to_bytes())
         )
+
+    def _check_same_release(self) -> None:
+        """Raises a ConfigError if a machine that is running has another release of thinwire."""
+        registry = self._registry
+        mismatched = [m for m, seen in registry.seen.items() if seen.heartbeat.release != RELEASE]
+        for machine in registry.alive(mismatched, timing.TAKEOVER_TIMEOUT, every=True):
+            # The machine may have started again meanwhile, after an upgrade.
+            if registry.seen[machine].heartbeat.release != RELEASE:
+                raise ConfigError(
+                    f"machine {machine} has another release of thinwire than this machine, "
+                    f"which has {RELEASE}: install the same release on all machines"
+                )
 
     def _check_same_route(self) -> None:
         """Raises a ConfigError if only some of the machines reach the folder through a listener."""

@@ -243,9 +243,7 @@ class History:
 
     def to_bytes(self) -> bytes:
         """Serializes the history into the format that `read_history` and `read_events` parse."""
-        # Omit a share of None, since earlier releases skip points that have this field.
-        points = (point[:-1] if point.share is None else point for point in self.points)
-        return json.dumps([*points, *self.events], separators=(",", ":")).encode()
+        return json.dumps([*self.points, *self.events], separators=(",", ":")).encode()
 
 
 def event_between(before: Heartbeat, after: Heartbeat) -> str:

@@ -29,9 +29,6 @@ from thinwire.coordination.store.layout import (
 from thinwire.errors import ConfigError, TransportError
 from thinwire.local_steps.store_rounds.opening import Run, find_run, write_settings
 
-STARTED = b"started; reads updates in parts"
-"""The content of an incarnation's claim. Releases that cannot read such updates write "started"."""
-
 
 class StoreLost(Exception):
     """The store has lost the run for good, as when a new listener has replaced the old one."""
@@ -73,7 +70,7 @@ class Incarnation:
         yield self._claim()
 
     def _claim(self) -> Create:
-        return Create(f"{self._folder}/{self._number}.{self._token}", STARTED)
+        return Create(f"{self._folder}/{self._number}.{self._token}", b"started")
 
     def is_over(self) -> StoreCoroutine[bool]:
         """Returns whether a later process has this rank, or the run is gone."""
@@ -148,16 +145,6 @@ class Incarnation:
                 "this one ends. Give each worker a rank of its own, and each optimizer a folder"
             )
         return self._own in claims
-
-
-def reads_parts(rank: int) -> StoreCoroutine[bool]:
-    """Returns False if the newest process with this rank cannot read an update in parts."""
-    claims = incarnations_in((yield Names(f"lives/{rank}")))
-    if not claims:
-        return True
-    number, token = claims[-1]
-    claim = yield from get(f"lives/{rank}/{number}.{token}".rstrip("."))
-    return claim != b"started"
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from thinwire.algorithm.exchange.consensus import Info, difference, note_releases, sender_version
+from thinwire.algorithm.exchange.consensus import Info, difference, sender_version
 from thinwire.base.backoff import doubling
 from thinwire.base.log import for_own_code
 from thinwire.base.store import EncryptedStore, Store
@@ -40,7 +40,7 @@ from thinwire.local_steps.worker.worker import Worker
 Run = dict[str, Any]
 """A run's settings, as stored in `run.json`."""
 MARK = f", bucket {WITHOUT_STATISTICS}"
-"""The suffix of the version in `run.json`; a release that knows only format 1 then cannot join."""
+"""The suffix of the version in `run.json`, in all formats after the first."""
 
 
 def find_run(place: str) -> StoreCoroutine[Run | None]:
@@ -106,7 +106,6 @@ def bucket_format(worker: Worker) -> Run:
     """Returns the keys that name the format of a new run of `tw.Bucket`."""
     if worker.site.size > 1:
         return {"format": WITH_PARTS, "notes": False}
-    # The oldest format that suffices, so that earlier releases can take part.
     return {"format": WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS}
 
 
@@ -161,6 +160,9 @@ def compare(run: Run, own: Run, place: str) -> None:
         {**r, "thinwire": r["thinwire"].removesuffix(MARK), "tensors": unwrapped(r["tensors"])}
         for r in (run, own)
     )
+    if theirs["thinwire"] == ours["thinwire"]:
+        # A stored run continues under any release that has the same frames.
+        theirs["release"] = ours.get("release")
     if _is_of_join_mode(run):  # join_protocol/model/frozen.py compares the frozen tensors.
         for side in (theirs, ours):
             side["tensors"] = [t for t in side["tensors"] if t[3] != "frozen"]
@@ -170,7 +172,6 @@ def compare(run: Run, own: Run, place: str) -> None:
             f"this worker differs from the run in {place} {found}. For a run with other settings, "
             "give another folder"
         )
-    note_releases(ours, {f"the run in {place}": theirs})
 
 
 class FrozenTensor(NamedTuple):

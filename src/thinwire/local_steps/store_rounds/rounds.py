@@ -55,7 +55,6 @@ from thinwire.local_steps.store_rounds.membership import (
     RoundMembership,
     arrive,
     read_membership,
-    reads_parts,
 )
 from thinwire.local_steps.store_rounds.metadata import (
     RoundMetadata,
@@ -496,10 +495,7 @@ class StoreRounds(Group):
         if decision.checkpoint is None:
             if self._takes_other_density(manifest):
                 update = self._site.encode(self.rank, self.fingerprint, posts=False)
-            counts = yield from self._apply(round, decision, began, update)
-            if is_posted and not counts and manifest is not None and worker.site.size > 1:
-                yield from self._check_releases(manifest)
-            return counts
+            return (yield from self._apply(round, decision, began, update))
         # The round cannot be read. The update leaves the residual if it is in that round, or may
         # be, since an update must be applied at most once.
         may_count = is_posted if manifest is None else manifest.holds(self.rank, own)
@@ -606,17 +602,6 @@ class StoreRounds(Group):
         self._first_checksum = None
         by_rank = zip(manifest.ranks, checksums, strict=True)
         warn_of_twins({rank: checksum for rank, checksum in by_rank if checksum})
-
-    def _check_releases(self, manifest: RoundManifest) -> StoreCoroutine[None]:
-        """Raises a ConfigError if no worker of a round can ever read this worker's update."""
-        for rank in manifest.ranks:
-            if (yield from reads_parts(rank)):
-                return
-        raise ConfigError(
-            f"{self._config.noun}s {manifest.ranks} of the run in {self._config.place} have an "
-            f"earlier release of thinwire, which cannot read the updates of {self.name}, since it "
-            "has several ranks. Install this release there, and start all again"
-        )
 
     def _warn_if_alone(self, round: int, excused: set[int], from_round: int = 1) -> None:
         """Warns after 1, 10, 100, ... rounds in a row without any of the expected workers.

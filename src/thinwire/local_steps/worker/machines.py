@@ -6,20 +6,16 @@ machines (`numbered`), so all ranks come to the same answer, whatever each launc
 
 from __future__ import annotations
 
-import json
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import count
 from typing import Any
 
 from thinwire.base.machine_name import machine_name, node_number
 from thinwire.transport.ranks.board import Board
 
 KEY = "thinwire/machines"
-OWN_KEY = "thinwire/machine/{}"
-"""Where 0.1.0 writes and reads a rank's machine."""
 PATIENCE = 60.0
 """Seconds to wait for the entry of a rank that has connected; it has posted that before."""
 LOCAL = (
@@ -78,7 +74,6 @@ def ranks_by_machine(machines: Sequence[int]) -> list[list[int]]:
 def post_machine(store: Any, rank: int) -> None:
     """Writes a global rank's machine to torch's store; call it before the ranks connect."""
     Board(store, KEY).post(str(rank), here())
-    store.set(OWN_KEY.format(rank), json.dumps(here()))
 
 
 def posted_machines(store: Any, ranks: Sequence[int]) -> tuple[int, ...]:
@@ -86,13 +81,8 @@ def posted_machines(store: Any, ranks: Sequence[int]) -> tuple[int, ...]:
 
     Cost: one round trip to the store.
     """
-    calls = count()
 
     def found(entries: dict[str, Any]) -> tuple[int, ...] | None:
-        # The first call comes before the board is read. After that, ranks of 0.1.0 are missing.
-        for rank in ranks if next(calls) else ():
-            if str(rank) not in entries and store.check([key := OWN_KEY.format(rank)]):
-                entries[str(rank)] = json.loads(store.get(key))
         described: list[Any] = [entries.get(str(rank)) for rank in ranks]
         return None if None in described else numbered(described)
 

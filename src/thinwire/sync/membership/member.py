@@ -29,7 +29,7 @@ from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
 from thinwire.sync.harm.guard import Guard
 from thinwire.sync.membership.lineage import Lineage
-from thinwire.sync.membership.meeting import Bid, Bidder, Standing, can_answer, declare_local
+from thinwire.sync.membership.meeting import Bid, Bidder, Standing, can_answer
 from thinwire.sync.state.replica import Replica
 from thinwire.sync.state.stream import Link
 from thinwire.sync.state.writer import StateWriter
@@ -148,23 +148,17 @@ class Member:
                 that are probably dead, unless their bids are more advanced.
 
         Raises:
-            ConfigError: this machine is new, and could train with the others only by local steps.
+            ConfigError: this machine is new, and another one has a different protocol.
         """
         bids = yield from self.bidder.read()
         for machine in (yield from self.bidder.incompatible_machines(bids)):
             reason = (
-                f"machine {machine} has another release of thinwire than machine {self.machine}"
+                f"machine {machine} has another version of thinwire than machine {self.machine}"
             )
             del bids[machine]
-            if self.setup.local_steps == "allowed":
-                yield from declare_local(reason)
-            elif self.has_trained:
-                warn_once("refused", f"training continues without a machine, since {reason}")
-            else:
-                raise ConfigError(
-                    f"{reason}, so their steps cannot be synchronous. Install the same release on "
-                    "all machines"
-                )
+            if not self.has_trained:
+                raise ConfigError(f"{reason}. Install the same version on all machines")
+            warn_once("refused", f"training continues without a machine, since {reason}")
         if not (is_current and bids):
             return bids
         present = {presence.machine for presence in (yield from read_presences())}

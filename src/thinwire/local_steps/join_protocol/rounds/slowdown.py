@@ -33,8 +33,8 @@ UNTIMED_ROUNDS = 3
 """The approximate number of unreviewed rounds in a trial, during which machines join and leave."""
 KEEPS_MACHINES = (
     "All machines train on, since one has --sync updates, --H or another option for local steps, "
-    "several optimizers, several ranks and a script whose end is unknown or near, a launcher on "
-    "another host, or an earlier release of thinwire"
+    "several optimizers, several ranks and a script whose end is unknown or near, or a launcher "
+    "on another host"
 )
 HARMED = (
     "machine %d trains on alone, since the loss shows that local steps may harm this job. To keep "
