@@ -11,7 +11,7 @@ demo: .venv/demo ## a plain script alone, and on two machines with thinwire and 
 	@$(BIN)/thinwire demo-lan $(if $(filter command line,$(origin LINK)),--link $(LINK))
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
-	$(BIN)/thinwire demo-hub
+	$(BIN)/python -m bench.commands demo-hub
 
 proto: .venv/ready ## write the generated code of hub.proto anew
 	$(BIN)/python -m grpc_tools.protoc -I src --python_out=src --pyi_out=src --grpc_python_out=src \
@@ -94,7 +94,7 @@ lint: .venv/ready
 	else echo "types are not checked: mypy needs the NumPy of constraints.txt, and so Python 3.14 or older"; fi
 
 # Each system has its own cache. POSIX_ONLY serves commands that refuse to run on Windows.
-POSIX_ONLY := 'dev/chaos/|demos/hub/|/forking\.py|hub/journal\.py'
+POSIX_ONLY := 'hub/journal\.py'
 .PHONY: types
 types:
 	$(BIN)/mypy --platform linux

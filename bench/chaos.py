@@ -1,4 +1,4 @@
-"""Stores what `thinwire chaos` finds, by kind of exchange.
+"""Stores what `python -m bench.commands chaos` finds, by kind of exchange.
 
 python -m bench.chaos      # three minutes
 """
@@ -21,7 +21,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         files = ["--json", f"{folder}/found", "--log", f"{folder}/log"]
         # It ends with an error if a story fails one of its checks.
-        command = [sys.executable, "-m", "thinwire.cli", "chaos", f"--stories={STORIES}", *files]
+        command = [sys.executable, "-m", "bench.commands", "chaos", f"--stories={STORIES}", *files]
         subprocess.run(command, check=True)
         stories = json.loads(Path(folder, "found").read_text())["results"]
     lines = [

@@ -21,9 +21,9 @@ from statistics import mean
 from typing import Any
 
 from bench import stored, stored_tables
+from bench.commands.demo_hub import accuracy_of, demo_settings, final_model
+from bench.commands.demo_hub.processes import HubJob, LocalHub, WorkerJob
 from thinwire.cli.demos.demo.train import save_digits
-from thinwire.cli.demos.hub import accuracy_of, demo_settings, final_model
-from thinwire.cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
 

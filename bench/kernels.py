@@ -2,7 +2,7 @@
 
     python -m bench.kernels      # two minutes; run nothing beside it
 
-It stores what `thinwire bench kernels` measures, which takes other sizes and threads.
+It stores what `python -m bench.commands kernels` measures, which takes other sizes and threads.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from bench import stored_tables
-from thinwire.cli.dev.bench.kernels import measure
+from bench.commands.kernels.operations import measure
 
 SEED, REPEATS = 0, 7
 

@@ -4,8 +4,8 @@ KERNELS = """
 # Kernels beside a memory copy and plain torch
 
 The table times the CPU operations of a round on 25.6 M elements, the size of ResNet-50, drawn from
-N(0, 1). Times are medians on one thread. `thinwire bench kernels` measures other sizes on your
-machine.
+N(0, 1). Times are medians on one thread. `python -m bench.commands kernels` measures other sizes
+on your machine.
 
 - **Copies** is the time as a multiple of `y.copy_(x)` on the same vector, timed alternately.
 - **Torch** is the kernel's speedup over plain torch.

@@ -64,15 +64,14 @@ def test_help_of_every_command_has_lines_as_they_were_written():
 
 
 def test_help_lists_a_newcomers_commands_first_and_the_others_apart(run):
-    users, hub, research, developers = (
+    users, hub, research = (
         re.findall(r"^. ([a-z][a-z-]+)  ", part, re.MULTILINE)
-        for part in re.split("For a hub|For research|For developers", run("--help")[1])
+        for part in re.split("For a hub|For research", run("--help")[1])
     )
     assert users[:2] == ["run", "demo-lan"]
     assert {"key", "doctor", "plan", "status", "export"} <= set(users)
-    assert hub == ["hub", "hub-status", "demo-hub", "bucket-status"]
+    assert hub == ["hub", "hub-status", "bucket-status"]
     assert research == ["demo", "simulate", "topology", "train"]
-    assert developers == ["chaos", "bench"]
 
 
 def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run):
@@ -121,7 +120,7 @@ def test_an_unknown_command_is_answered_with_the_choices_in_one_line(run):
     code, out, err = run("dance")
     assert (code, out) == (2, "")
     assert err.startswith("thinwire: No such command 'dance'; choose from ")
-    assert "demo, demo-hub, demo-lan, doctor" in err
+    assert "demo, demo-lan, doctor" in err
     assert err.count("\n") == 1
 
 

@@ -1,6 +1,6 @@
 """The `thinwire` command. This file registers all subcommands; no algorithm lives here.
 
-The product's commands are in this folder. The others are in `demos/`, `dev/` and `research/`.
+The product's commands are in this folder. The others are in `demos/` and `research/`.
 A command is a function in a file of its name, or in the `__init__.py` of such a folder. It imports
 torch only when it is called, so that `--help` answers at once. To add one, write the file and
 register it below. Commands and their options are public; the Python names are private.
@@ -21,7 +21,6 @@ from thinwire.base.text import one_line
 from thinwire.cli import doctor, plan, report
 from thinwire.cli.bucket import bucket_status
 from thinwire.cli.demos import demo
-from thinwire.cli.dev import bench, chaos
 from thinwire.cli.export import export
 from thinwire.cli.hosts.ssh import AGENT, HOST_TRIAL
 from thinwire.cli.invite import invite
@@ -36,7 +35,6 @@ from thinwire.version import __version__
 FAILED = 2
 HUB = "For a hub (stable and frozen) or a bucket of the Python API"
 RESEARCH = "For research: compare methods"
-DEVELOPERS = "For developers of thinwire"
 
 
 def options(
@@ -73,7 +71,6 @@ def _whole_app() -> typer.Typer:
     # Imported here, so that the launcher of `thinwire run` loads nothing of the hub.
     from thinwire.cli import hub
     from thinwire.cli.demos.demo.script import demo_lan
-    from thinwire.cli.demos.hub import demo_hub
     from thinwire.cli.hosts.agent import host_agent
     from thinwire.cli.plan.trial import host_trial
 
@@ -93,15 +90,12 @@ def _whole_app() -> typer.Typer:
 
     app.command(rich_help_panel=HUB)(hub.hub)
     app.command("hub-status", rich_help_panel=HUB)(hub.hub_status)
-    app.command("demo-hub", rich_help_panel=HUB)(demo_hub)
     app.command("bucket-status", rich_help_panel=HUB)(bucket_status)
 
     app.command(rich_help_panel=RESEARCH)(demo.demo)
     app.command(rich_help_panel=RESEARCH)(simulate.simulate)
     app.command(rich_help_panel=RESEARCH)(topology.topology)
     app.add_typer(train.app, name="train", rich_help_panel=RESEARCH)
-    app.command(rich_help_panel=DEVELOPERS)(chaos.chaos)
-    app.add_typer(bench.app, name="bench", rich_help_panel=DEVELOPERS)
     return app
 
 
@@ -117,13 +111,24 @@ else:  # With this function, type checkers would accept any name.
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command line and exits: 0; 2 and one line after an error; 130 after Ctrl-C."""
+    words = sys.argv[1:] if arguments is None else list(arguments)
+    run_app(_app_with_run() if words[:1] == ["run"] else _whole_app(), "thinwire", arguments)
+
+
+def run_app(app: typer.Typer, name: str, arguments: Sequence[str] | None) -> None:
+    """Runs a subcommand of `app`, and exits as `main` does.
+
+    Args:
+        app: the commands.
+        name: the program's name in help texts and error messages.
+        arguments: the command line after that name; None for that of this process.
+    """
     args = None if arguments is None else list(arguments)
-    words = sys.argv[1:] if args is None else args
-    command = typer.main.get_command(_app_with_run() if words[:1] == ["run"] else _whole_app())
+    command = typer.main.get_command(app)
     _hide_types_of_flags(command)
     try:
         with interruptible():
-            sys.exit(command.main(args, prog_name="thinwire", standalone_mode=False))
+            sys.exit(command.main(args, prog_name=name, standalone_mode=False))
     except Interrupted as signalled:
         _print_error("; ".join(signalled.notes))
         # With torch loaded, Python's last garbage collections would take most of a second.

@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
+from bench.commands.kernels.operations import resnet50
 from thinwire import Identity, Key, Sign, TopK
 from thinwire.algorithm.serialization.body import pack
 from thinwire.base.flat import Spans
-from thinwire.cli.dev.bench.kernels import resnet50
 
 TOPK = TopK(k=1000)
 SPANS = Spans(*zip(*resnet50(), strict=True))

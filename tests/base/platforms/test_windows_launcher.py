@@ -202,8 +202,6 @@ def test_the_compiler_ends_with_a_killed_script(start: Start, monkeypatch) -> No
         "run --listen 7077 torchrun --standalone train.py",
         "hub --model-from model.pt --state state",
         "demo",
-        "demo-hub",
-        "chaos",
     ],
 )
 @pytest.mark.usefixtures("start")

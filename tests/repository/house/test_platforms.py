@@ -23,7 +23,6 @@ QUESTIONS |= {f"psutil.{name}" for name in ("WINDOWS", "LINUX", "MACOS", "POSIX"
 OF_ONE_SYSTEM = ("fcntl", "resource", "pwd", "termios", "msvcrt", "win", "pywintypes", "_winapi")
 EXCEPTIONS = {
     "runs.machine": ["platform.system"],  # It only shows the name.
-    "cli.dev.chaos.worker": ["import resource"],  # `thinwire chaos` refuses Windows.
 }
 
 

@@ -85,8 +85,8 @@ def test_no_core_module_imports_a_program_of_the_command_line() -> None:
     guilty = {module_of(path) for path in core for m in own_imports(path) if room_of(m) == "cli"}
     assert guilty == set()
     assert room_of(existing("cli.demos.demo.train.Digits")) == "cli"
-    hub_demo = SRC / "thinwire" / "cli" / "demos" / "hub" / "__init__.py"
-    assert "cli.demos.demo.train" in own_imports(hub_demo), "in functions, too"
+    demo = SRC / "thinwire" / "cli" / "demos" / "demo" / "__init__.py"
+    assert "cli.demos.demo.train" in own_imports(demo), "in functions, too"
 
 
 def test_the_product_imports_no_demo_and_nothing_for_developers_or_research() -> None:

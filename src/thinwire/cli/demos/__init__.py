@@ -1,1 +1,1 @@
-"""The demos: `thinwire demo`, `make demo` and `thinwire demo-hub`."""
+"""The demos: `thinwire demo`, and `thinwire demo-lan`, which `make demo` runs."""

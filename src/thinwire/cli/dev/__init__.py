@@ -1,1 +1,1 @@
-"""Commands for developers of thinwire: `bench`, `chaos`, and the checks of `doctor --gpu`."""
+"""For developers of thinwire: the checks of `doctor --gpu`."""

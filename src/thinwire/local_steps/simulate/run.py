@@ -152,7 +152,7 @@ def run_training(
     if workers[0].exchange.sync_mode == "asynchronous":
         raise ConfigError(
             f"{workers[0].exchange!r} replies to each worker separately, without rounds; simulate "
-            "one of the other exchanges, or try `thinwire demo-hub`"
+            "one of the other exchanges, or run `make demo-hub` in a clone of thinwire"
         )
     one, S = workers[0], workers[0].worker.site.size
     if S > 1 and one.worker.settings.state_in_parts:

@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
-from tests.cli.dev.chaos.chaos_cases import check, family, player, scenario
-from thinwire.cli.dev.chaos.hosts import check_allowed
-from thinwire.cli.dev.chaos.scenario import DEADLINE, Event, Scenario
+from bench.commands.chaos.hosts import check_allowed
+from bench.commands.chaos.scenario import DEADLINE, Event, Scenario
+from tests.repository.commands.chaos.chaos_cases import check, family, player, scenario
 from thinwire.errors import ConfigError
 
 SPREAD = 0.016
 """Baselines of sixteen seeds lie 1.7 to 2.5 percent apart, as their form may be."""
-CHAOS = [sys.executable, "-m", "thinwire.cli", "chaos"]
+CHAOS = [sys.executable, "-m", "bench.commands", "chaos"]
 Play = Callable[[Scenario], dict[str, Any]]
 
 

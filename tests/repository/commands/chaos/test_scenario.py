@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.cli.dev.chaos.scenario import (
+from bench.commands.chaos.scenario import (
     FORMS,
     HARM,
     KINDS,
@@ -18,7 +18,7 @@ from thinwire.cli.dev.chaos.scenario import (
     Scenario,
     draw_scenario,
 )
-from thinwire.cli.dev.chaos.worker import FULL, Faults
+from bench.commands.chaos.worker import FULL, Faults
 from thinwire.errors import PeerLost
 
 MANY = [draw_scenario(seed, number) for seed in range(4) for number in range(100)]

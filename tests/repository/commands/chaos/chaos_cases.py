@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from bench.commands.chaos import CONSERVED, problem
+from bench.commands.chaos.scenario import Event, Scenario
 from tests.helpers import forked
-from thinwire.cli.dev.chaos import CONSERVED, problem
-from thinwire.cli.dev.chaos.scenario import Event, Scenario
 from thinwire.cli.launcher import environment
 
 _NUMBERS = itertools.count()
@@ -23,7 +23,7 @@ _NUMBERS = itertools.count()
 def player() -> Iterator[Any]:
     """Yields a function that plays a scenario and returns its result."""
     process = subprocess.Popen(
-        [forked.python(), "-m", "thinwire.cli.dev.chaos.play"],
+        [forked.python(), "-m", "bench.commands.chaos.play"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         env={**environment(), "RUST_LOG": "off"},
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""`thinwire chaos` injects faults into training runs, and checks their results."""
+"""The command `chaos` injects faults into training runs, and checks their results."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from typing import Annotated, Any
 
 import typer
 
+from bench import package_environment
+from bench.commands.chaos.hosts import check_allowed
+from bench.commands.chaos.scenario import KINDS, Scenario, draw_scenario
 from thinwire.base.files import check_writable
 from thinwire.base.platforms import native
-from thinwire.cli.dev.chaos.hosts import check_allowed
-from thinwire.cli.dev.chaos.scenario import KINDS, Scenario, draw_scenario
 from thinwire.cli.launcher import Launcher, environment
 from thinwire.cli.output import Bars, bars, document, echo, logged, write_json
 from thinwire.errors import ConfigError, ThinwireError
@@ -75,7 +76,7 @@ def chaos(
     if namespaces:
         check_allowed()
     # First, since no installation would help.
-    native.require_posix("`thinwire chaos`", "run it on another machine, or in WSL")
+    native.require_posix("`chaos`", "run it on another machine, or in WSL")
     needed = {"sklearn": "scikit-learn", "torchft": 'torchft "opentelemetry-sdk<1.46"'}
     for package, requirements in needed.items():
         if importlib.util.find_spec(package) is None:
@@ -92,7 +93,8 @@ def chaos(
     echo(f"Log: {run.file}")
     bad = [result for result in results if problem(result)]
     if bad:
-        again = ["thinwire chaos --stories 1", f"--seed {seed} --first {bad[0]['story']}"]
+        again = ["python -m bench.commands chaos --stories 1"]
+        again += [f"--seed {seed} --first {bad[0]['story']}"]
         again += [f"--kind {name}" for name in kind or []] + ["--namespaces"] * namespaces
         raise ThinwireError(
             f"scenario {bad[0]['story']}: {problem(bad[0])}; replay it with `{' '.join(again)}`"
@@ -148,9 +150,10 @@ def _note(result: dict[str, Any]) -> str:
 
 @contextmanager
 def _player() -> Iterator[subprocess.Popen[str]]:
-    launcher, env = Launcher(), {**environment(), "RUST_LOG": "off"}
+    launcher = Launcher()
+    env = {**environment(), **package_environment(), "RUST_LOG": "off"}
     try:
-        program = ["-m", "thinwire.cli.dev.chaos.play"]
+        program = ["-m", "bench.commands.chaos.play"]
         yield launcher.spawn(program, stdout=subprocess.PIPE, env=env, text=True)
     finally:
         launcher.close(GRACE)

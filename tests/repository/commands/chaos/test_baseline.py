@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from bench.commands.chaos.baseline import H, baseline, network, replayed
+from bench.commands.chaos.scenario import N, Scenario
 from thinwire.base.flat import read
 from thinwire.cli.demos.demo.train import save_digits
-from thinwire.cli.dev.chaos.baseline import H, baseline, network, replayed
-from thinwire.cli.dev.chaos.scenario import N, Scenario
 from thinwire.elastic.history import History
 
 pytestmark = pytest.mark.exhaustive

@@ -1,4 +1,4 @@
-"""`thinwire bench kernels`: every operation, its fields, and what a wrong option gets."""
+"""`python -m bench.commands kernels`: every operation, its fields, and what a wrong option gets."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from thinwire.cli import main
-from thinwire.cli.dev.bench.kernels import choose_bytes, level_bytes
+from bench.commands.__main__ import main
+from bench.commands.kernels.operations import choose_bytes, level_bytes
 
 FIELDS = {
     "op",
@@ -30,7 +30,7 @@ def test_every_operation_is_timed_and_weighed(
     file = tmp_path / "kernels.json"
     options = ["--sizes", "1e5", "--threads", "1", "--repeats", "1", "--json", str(file)]
     with pytest.raises(SystemExit) as stop:
-        main(["bench", "kernels", *options])
+        main(["kernels", *options])
     assert not stop.value.code
     written = json.loads(file.read_text(encoding="utf-8"))
     assert written["command"] == "bench kernels"
@@ -61,7 +61,7 @@ def test_a_wrong_option_is_one_sentence(
     options: list[str], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as stop:
-        main(["bench", "kernels", *options])
+        main(["kernels", *options])
     assert stop.value.code == 2
     said = capsys.readouterr().err
     assert says in said

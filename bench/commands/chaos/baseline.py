@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from bench.commands.chaos.scenario import ROUNDS, N, Scenario
 from thinwire.algorithm.baselines import Choco
 from thinwire.algorithm.compress import QSGD, Compressor, Sign, TopK
 from thinwire.algorithm.exchange import Exchange, Feedback, Gossip, Ring, Server
@@ -29,7 +30,6 @@ from thinwire.algorithm.outer import Average
 from thinwire.algorithm.presets import Preset, isoloco
 from thinwire.algorithm.topology import RingGraph
 from thinwire.cli.demos.demo.train import CLASSES, PIXELS, Digits, accuracy
-from thinwire.cli.dev.chaos.scenario import ROUNDS, N, Scenario
 from thinwire.elastic.history import History, TermId
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.runtime.round import Round

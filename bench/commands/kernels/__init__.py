@@ -1,4 +1,4 @@
-"""`thinwire bench` measures the speed of the kernels on this machine."""
+"""The command `kernels` measures the speed of the kernels on this machine."""
 
 from __future__ import annotations
 
@@ -13,18 +13,10 @@ from thinwire.cli.output import bars, document, write_json
 from thinwire.errors import ConfigError
 from thinwire.runs import cores, machine
 
-app = typer.Typer(help="Measure this machine.", no_args_is_help=True)
-
 SIZES = ("1e5", "1e6", "resnet50", "gpt2")
 COLUMNS = 120
 
 
-@app.callback()
-def bench() -> None:
-    """Measure this machine."""
-
-
-@app.command("kernels")
 def bench_kernels(
     json: Annotated[Path | None, typer.Option(help="Also write the results to this file.")] = None,
     sizes: Annotated[
@@ -42,7 +34,7 @@ def bench_kernels(
     if wrong:
         raise ConfigError(f"no size {wrong[0]!r}; choose from {', '.join(SIZES)}")
     counts = _threads(threads)
-    from thinwire.cli.dev.bench.kernels import measure
+    from bench.commands.kernels.operations import measure
 
     results: list[dict[str, Any]] = []
     with bars() as drawn:

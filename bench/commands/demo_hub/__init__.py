@@ -1,4 +1,4 @@
-"""`thinwire demo-hub`: three workers of different speed, a hub, and a kill -9 for one of each."""
+"""`make demo-hub`: three workers of different speed, a hub, and a kill -9 for one of each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from thinwire.errors import ConfigError, ThinwireError, TransportError
 from thinwire.runs import RunLog
 
 if TYPE_CHECKING:
-    from thinwire.cli.demos.hub.processes import LocalHub
+    from bench.commands.demo_hub.processes import LocalHub
     from thinwire.hub.settings import HubSettings
 
 
@@ -51,7 +51,7 @@ def demo_hub(
     journal. At the end the command prints the accuracy, the bytes sent, and
     whether each update was sent, acknowledged and applied exactly once.
     """
-    native.require_posix("`thinwire demo-hub`", "run it on another machine, or in WSL")
+    native.require_posix("`demo-hub`", "run it on another machine, or in WSL")
     check_writable(json)
     check_installed()
     with logged("demo-hub", seed, {"updates": updates}, log) as run, bars() as drawn:
@@ -72,8 +72,8 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
         run: logs what happens.
         drawn: shows it.
     """
+    from bench.commands.demo_hub.processes import HubJob, LocalHub, WorkerJob
     from thinwire.cli.demos.demo.train import save_digits
-    from thinwire.cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="thinwire-demo-hub-") as folder:

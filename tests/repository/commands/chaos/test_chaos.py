@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from thinwire.cli.dev.chaos import balances, problem, show, spread, within
+from bench.commands.chaos import balances, problem, show, spread, within
 
 SEEDS = [0.96, 0.962, 0.958, 0.96]
 

@@ -25,7 +25,7 @@ import multiprocessing, os, signal, time
 from multiprocessing import reduction
 
 import served_jobs as jobs
-from thinwire.cli.forking import ForkingLauncher
+from bench.commands.forking import ForkingLauncher
 from thinwire.cli.launcher import wait_for
 
 def die(*_):

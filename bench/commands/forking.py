@@ -62,7 +62,7 @@ class ForkingLauncher(Launcher):
         """
         context = multiprocessing.get_context("forkserver")
         if not self._running:
-            context.set_forkserver_preload(["thinwire.cli.fork_server", work.__module__])
+            context.set_forkserver_preload(["bench.commands.fork_server", work.__module__])
             # The server inherits that Ctrl-C is blocked. It would start the tracker, which unblocks
             # it.
             resource_tracker.ensure_running()

@@ -1,6 +1,6 @@
 """Plays scenarios: starts their workers, causes the faults, and measures the result.
 
-Only `thinwire chaos` starts this program. It reads a scenario from each line of standard input and
+Only `chaos` starts this program. It reads a scenario from each line of standard input and
 writes its result to standard output; or it reads an exchange's kind and form, and writes how
 accurate fault-free runs of it end. It has loaded everything and has no threads, so that forked
 processes work, and whatever happens it leaves no process behind.
@@ -23,12 +23,9 @@ from typing import Any
 
 import torch
 
-from thinwire.algorithm.ledger import conservation_error
-from thinwire.base.platforms import linux
-from thinwire.cli.demos.demo.train import Digits, save_digits
-from thinwire.cli.dev.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
-from thinwire.cli.dev.chaos.hosts import Hosts
-from thinwire.cli.dev.chaos.scenario import (
+from bench.commands.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
+from bench.commands.chaos.hosts import Hosts
+from bench.commands.chaos.scenario import (
     DEADLINE,
     KINDS,
     LINK,
@@ -38,8 +35,11 @@ from thinwire.cli.dev.chaos.scenario import (
     Scenario,
     draw_scenario,
 )
-from thinwire.cli.dev.chaos.worker import STOPPED, Job, run_worker
-from thinwire.cli.forking import ForkingLauncher
+from bench.commands.chaos.worker import STOPPED, Job, run_worker
+from bench.commands.forking import ForkingLauncher
+from thinwire.algorithm.ledger import conservation_error
+from thinwire.base.platforms import linux
+from thinwire.cli.demos.demo.train import Digits, save_digits
 from thinwire.elastic.history import History
 from thinwire.errors import ThinwireError
 from thinwire.kernels import cpu

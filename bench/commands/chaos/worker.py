@@ -18,13 +18,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from bench.commands.chaos.baseline import H, backward, network, optimizer_of
+from bench.commands.chaos.scenario import DEADLINE, LINK, ROUNDS, Event, N, Scenario
 from thinwire.algorithm.ledger import Ledger, fold
 from thinwire.algorithm.serialization.frame import HEADER, Kind, length
 from thinwire.algorithm.stats import KEYS, frame_category
 from thinwire.base.host import Bytes
 from thinwire.cli.demos.demo.train import Digits
-from thinwire.cli.dev.chaos.baseline import H, backward, network, optimizer_of
-from thinwire.cli.dev.chaos.scenario import DEADLINE, LINK, ROUNDS, Event, N, Scenario
 from thinwire.elastic import Quorum
 from thinwire.elastic.history import Attempt, TermId
 from thinwire.elastic.meet import ElasticOp, ElasticResult, QuorumRequest

@@ -23,9 +23,9 @@ from typing import Any
 import torch
 from torch.nn.functional import cross_entropy
 
+from bench.commands.forking import ForkingLauncher
 from thinwire.base.platforms import native
 from thinwire.cli.demos.demo.train import Digits, network
-from thinwire.cli.forking import ForkingLauncher
 from thinwire.cli.hub import configure_logging
 from thinwire.cli.launcher import Process, wait_for
 from thinwire.cli.signals import signals_deferred
