@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.base.files import encoding_of, private, sync_folder
+from thinwire.base.files import private, sync_folder, to_text
 from thinwire.base.platforms import native
 from thinwire.base.units import LINE
 from thinwire.base.warning import log_warning
@@ -244,7 +244,7 @@ def read_key_file(path: str | Path) -> SharedKey:
             f"key={str(path)!r} cannot be read: {error.strerror}. `thinwire key {path}` makes a "
             "key file; copy it to each worker"
         ) from None
-    found = _KEY_FILE.fullmatch(data.decode(encoding_of(data), errors="replace").strip())
+    found = _KEY_FILE.fullmatch(to_text(data, "replace").strip())
     if found is None:
         raise ConfigError(
             f"key={str(path)!r} holds no key, or not all of it; `thinwire key` makes a key file"

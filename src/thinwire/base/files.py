@@ -1,8 +1,7 @@
-"""Writes files atomically, and reads text files in whatever encoding an editor saved them."""
+"""Writes files atomically, and reads small files and JSON within limits."""
 
 from __future__ import annotations
 
-import codecs
 import errno
 import hashlib
 import io
@@ -25,14 +24,6 @@ PIECE = 1 << 23
 """The most bytes of a large file that are read or written at a time."""
 DEEPEST = 100
 """The deepest nesting of lists and objects in JSON; thinwire itself writes less than ten levels."""
-MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # Before UTF-16's, which it begins with.
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-"""Encodings by the byte-order mark at the start of a file."""
 
 
 class Sealed:
@@ -294,7 +285,7 @@ def read_at_most(file: Path, most: int) -> bytes:
 
 
 def read_text(file: Path, most: int, what: str = "text") -> str:
-    """Returns the text of a small file, in UTF-8 or the encoding of its byte-order mark.
+    """Returns the text of a small file, in UTF-8, UTF-16 or UTF-32.
 
     Args:
         file: the file, as an editor saved it.
@@ -302,12 +293,11 @@ def read_text(file: Path, most: int, what: str = "text") -> str:
         what: a description of the expected content, for the error message.
 
     Raises:
-        ConfigError: the file cannot be read, is too large, or is in another encoding without a
-            byte-order mark.
+        ConfigError: the file cannot be read, is too large, or is in another encoding.
     """
     data = read_at_most(file, most)
     try:
-        return data.decode(encoding_of(data))
+        return to_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
@@ -316,21 +306,14 @@ def read_text(file: Path, most: int, what: str = "text") -> str:
         ) from None
 
 
-def encoding_of(data: bytes) -> str:
-    r"""Detects a text's encoding from its byte-order mark or first bytes; the default is UTF-8.
+def to_text(data: bytes, errors: str = "strict") -> str:
+    """Decodes UTF-8, UTF-16 or UTF-32 as `json.loads` does; `errors` is that of `bytes.decode`.
 
     Example:
-        >>> encoding_of(b"a"), encoding_of("a".encode("utf-16")), encoding_of(b"a\0b\0")
-        ('utf-8', 'utf-16', 'utf-16-le')
+        >>> to_text("a".encode("utf-8-sig")), to_text("a".encode("utf-16"))
+        ('a', 'a')
     """
-    for mark, name in MARKS.items():
-        if data.startswith(mark):
-            return name
-    # UTF-16 without a mark: all that thinwire reads begins with ASCII, whose second byte is 0.
-    first, second = data[0] if data else 1, data[1] if len(data) > 1 else 1
-    if first and not second:
-        return "utf-16-le"
-    return "utf-16-be" if second and not first else "utf-8"
+    return data.decode(json.detect_encoding(data), errors)
 
 
 def parse_json(text: str) -> Any:

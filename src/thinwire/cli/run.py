@@ -22,7 +22,7 @@ import typer
 
 from thinwire.base.command import SETTINGS, VARIABLE
 from thinwire.base.encryption import read_key_file
-from thinwire.base.files import check_writable, encoding_of
+from thinwire.base.files import check_writable, to_text
 from thinwire.base.platforms import native, signals_named
 from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
@@ -532,7 +532,7 @@ def _check_log(file: Path) -> None:
             head = log_file.read(4096)
     except OSError as error:
         raise ConfigError(f"--log {brief(str(file))}: {error.strerror}") from None
-    if head and not re.match(r'\s*\{.*"event"', head.decode(encoding_of(head), "replace")):
+    if head and not re.match(r'\s*\{.*"event"', to_text(head, "replace")):
         raise ConfigError(
             f"--log {file} is not a thinwire log, and would be overwritten: name another file"
         )

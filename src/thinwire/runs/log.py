@@ -17,9 +17,9 @@ from weakref import WeakSet
 from thinwire.base.files import (
     NoLocks,
     check_writable,
-    encoding_of,
     lock,
     read_at_most,
+    to_text,
     write_atomically,
 )
 from thinwire.base.text import one_line
@@ -420,10 +420,14 @@ def _lines_up_to(file: Path, step: float) -> tuple[list[Line], bytes]:
         ConfigError: the file holds something other than a log, which would be lost.
     """
     data = read_at_most(file, LARGEST) if file.is_file() else b""
-    encoding = encoding_of(data)
-    # Preserve bytes that are not valid UTF-8, since they may be a user's text.
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
-    entries = list(entries_of(data.decode(encoding, errors)))
+    try:
+        # A power cut may leave zeros. Bytes that are not UTF-8 stay: they may be a user's text.
+        text = to_text(data.lstrip(b"\0"), "surrogateescape")
+    except UnicodeDecodeError as error:
+        raise ConfigError(
+            f"{file} is not valid {error.encoding.upper()}; save it with the encoding UTF-8"
+        ) from None
+    entries = list(entries_of(text))
     if entries and entries[-1][2] is None and entries[-1][1].startswith("{"):
         del entries[-1]
     starts = [n for n, (_, _, line) in enumerate(entries) if line and line["event"] == "start"]

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from pathlib import Path
 
-from thinwire.base.files import encoding_of, parse_json, read_at_most
+from thinwire.base.files import parse_json, read_at_most, to_text
 from thinwire.base.text import brief, one_line
 from thinwire.errors import ConfigError
 from thinwire.runs.merge import Piece, join
@@ -98,15 +98,12 @@ def _read(file: Path) -> tuple[list[Piece], list[str]]:
         why = str(error).removeprefix(f"{file} ")
         return [], [f"it {why.replace('cannot', 'could not', 1)}."]
     notes = []
-    encoding = encoding_of(data)
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        text = data.decode(encoding, errors="replace")
-        line = data[: error.start].decode(encoding, errors="replace").count("\n") + 1
+    text = to_text(data.lstrip(b"\0"), "replace")  # A power cut may leave zeros.
+    if (first_lost := text.find("\N{REPLACEMENT CHARACTER}")) >= 0:
+        line_number = text.count("\n", 0, first_lost) + 1
         notes.append(
-            f"line {line} is not in {encoding.upper()}, so some characters are lost; save it with "
-            "the encoding UTF-8."
+            f"line {line_number} is not in UTF-8, so some characters are lost; save it with the "
+            "encoding UTF-8."
         )
     entries = list(entries_of(text))
     if not entries:
