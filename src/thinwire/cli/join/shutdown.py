@@ -1,10 +1,22 @@
-"""Ends the launcher's command after `thinwire stop`, or when the run is done."""
+"""Ends the launcher's command after `thinwire stop`, or when the run is done.
+
+There are two reasons to end a command that is still running:
+
+- `thinwire stop` was called. The script first gets time for a last exchange with the other
+  machines, which stores its progress. It then sets the channel's flag `HALTED`.
+- Another machine has finished the run, and this script would take long to reach its own end.
+
+In both cases the command gets a SIGTERM, and is killed if it has not ended `SAVE_TIMEOUT` seconds
+later. The supervisor calls the methods of `Shutdown` repeatedly, from its heartbeat thread.
+"""
 
 from __future__ import annotations
 
 import math
 import signal
 from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from thinwire.base.units import format_seconds
@@ -23,6 +35,40 @@ CATCH_UP_TIMEOUT = 300.0
 """A script that lags behind a finished run is ended if it needs more seconds than this to end."""
 MAX_STEPS_AFTER_END = 8
 """A script of unknown length lags behind if it takes more steps than this after the run's end."""
+
+
+class _CommandState(Enum):
+    """What `Shutdown` has done to the command. The states follow each other in this order."""
+
+    RUNNING = auto()
+    SIGNALLED = auto()
+    KILLED = auto()
+
+
+class _RunEnd(Enum):
+    """What this machine knows of the run's end. The states follow each other in this order."""
+
+    UNSEEN = auto()
+    """No machine has been seen to finish."""
+    POSSIBLE = auto()
+    """A machine has finished its script, but the run may continue without it."""
+    CERTAIN = auto()
+    """The run is done."""
+
+
+@dataclass
+class _StopRequest:
+    """The script's progress since this machine has learned of `thinwire stop`.
+
+    Args:
+        first_steps: the number of steps that the script had taken then.
+        latest_steps: that number at the latest check.
+        active_at: when the script last made progress towards its last exchange.
+    """
+
+    first_steps: int
+    latest_steps: int
+    active_at: float
 
 
 class _LastRound(NamedTuple):
@@ -46,13 +92,10 @@ class Shutdown:
         self._registry = registry
         self._command = command
         self._channel = command.channel
-        self._requested_at = math.inf
-        # The script's steps when the stop was first seen, and when it was last seen.
-        self._steps_at_request = 0
-        self._steps_seen = 0
+        self._state = _CommandState.RUNNING
         self._signalled_at = math.inf
-        self._has_seen_finisher = False
-        self._run_is_done = False
+        self._stop_request: _StopRequest | None = None
+        self._run_end = _RunEnd.UNSEEN
         self._last_round: _LastRound | None = None
 
     def stop_reason(self) -> str:
@@ -65,55 +108,60 @@ class Shutdown:
 
     def kill_if_overdue(self, now: float) -> None:
         """Kills the command if it still runs `SAVE_TIMEOUT` seconds after its SIGTERM."""
-        if now - self._signalled_at > SAVE_TIMEOUT:
+        if self._state is _CommandState.SIGNALLED and now - self._signalled_at > SAVE_TIMEOUT:
             log_warning(
                 "stopped",
                 "the command still runs %.0f s after its SIGTERM, and is killed", SAVE_TIMEOUT,
             )  # fmt: skip
-            self._signalled_at = math.inf
+            self._state = _CommandState.KILLED
             self._command.kill()
 
     def obey_stop(self, heartbeat: Heartbeat, status: Status, now: float) -> None:
-        """Ends the command after a last round, if `thinwire stop` was called."""
+        """Ends the command after a last exchange, if `thinwire stop` was called."""
         is_halted = self._channel.has(HALTED)
-        if self.reason or not (self._registry.stop or is_halted):
+        if self._state is not _CommandState.RUNNING or not (self._registry.stop or is_halted):
             return
-        if self._requested_at == math.inf:
+        if self._stop_request is None:
             log_warning(
                 "stopped", "`thinwire stop` was called, so this machine ends after a last exchange"
             )
-            self._requested_at = now
-            self._steps_at_request = status.taken
-        # A script that has no model in the run yet does not need a last round.
-        has_model = status.holds or (status.trains and status.taken)
-        # A script without rounds stores its progress only at its next step.
-        # While the other machines stand by, a script stores its progress only in its next round.
-        is_idle = heartbeat.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
-        has_round = bool(has_model) and not (is_halted or is_idle)
-        is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
-        self._steps_seen = status.taken
+            self._stop_request = _StopRequest(status.taken, status.taken, now)
+        request = self._stop_request
+        if self._approaches_last_exchange(request, heartbeat, status):
+            request.active_at = now
+        request.latest_steps = status.taken
+        is_overdue = now - request.active_at > LAST_ROUND_TIMEOUT
+        can_exchange = not is_halted and self._run_end is not _RunEnd.CERTAIN
+        if is_overdue or not (can_exchange and _needs_last_exchange(heartbeat, status)):
+            self._end_command(BY_REQUEST)
+
+    def _approaches_last_exchange(
+        self, request: _StopRequest, heartbeat: Heartbeat, status: Status
+    ) -> bool:
+        """Returns whether the script has stepped since the latest check, or a transfer runs."""
+        max_steps = request.first_steps + MAX_STEPS_TO_ROUND
+        is_stepping = request.latest_steps < status.taken <= max_steps
         # A listener's own store calls are fast, so only its peers' heartbeats show the transfer.
         peers = self._channel.view().peers.values()
-        if is_stepping or heartbeat.is_transferring or any(peer.is_transferring for peer in peers):
-            self._requested_at = now  # The last round is under way, so restart the timeout.
-        if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
-            self._end_command(BY_REQUEST)
+        is_transferring = heartbeat.is_transferring or any(peer.is_transferring for peer in peers)
+        return is_stepping or is_transferring
 
     def end_if_done(
         self, heartbeat: Heartbeat, status: Status, has_read_all: bool, now: float
     ) -> None:
         """Ends a command that can add nothing to a finished run, and would take long to end."""
         registry = self._registry
-        if self.reason or not registry.some_machine_has_finished():
+        if self._state is not _CommandState.RUNNING or not registry.some_machine_has_finished():
             return
         # Finding the finisher reads all heartbeats, so repeat it only when they were read anyway.
-        if self._has_seen_finisher and not has_read_all:
+        if self._run_end is _RunEnd.UNSEEN:
+            self._run_end = _RunEnd.POSSIBLE
+        elif not has_read_all:
             return
-        self._has_seen_finisher = True
         finisher = registry.finisher()
         if finisher is None:
             return
-        self._run_is_done = True
+        self._run_end = _RunEnd.CERTAIN
         reason = self._reason_to_end_early(
             heartbeat, status, registry.seen[finisher].heartbeat.step, now
         )
@@ -163,4 +211,16 @@ class Shutdown:
     def _end_command(self, reason: str) -> None:
         self.reason = reason
         self._signalled_at = self._registry.system.monotonic()
+        self._state = _CommandState.SIGNALLED
         self._command.signal(signal.SIGTERM)
+
+
+def _needs_last_exchange(heartbeat: Heartbeat, status: Status) -> bool:
+    """Returns whether a script that must stop has progress that only a further exchange stores."""
+    # A script that has no model in the run yet has nothing to store.
+    has_model = bool(status.holds or (status.trains and status.taken))
+    # A script that has paused its steps is not waited for, with two exceptions. Without rounds, it
+    # stores its progress only at its next step. While the other machines stand by, it stores its
+    # progress only in its next round.
+    is_idle = heartbeat.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
+    return has_model and not is_idle
