@@ -3,6 +3,10 @@
 A *pass* is one iteration of the loop's body. A pass is a step if it calls `all_reduce`. In
 `Run.batches`, any other pass accumulates its batch or skips it. A pass *without effect* runs the
 script's code, but changes none of its objects.
+
+A generator does not learn why a `for` statement was left: by a `break`, after which the script may
+return to the loop, or by an error. So such a pass stays open until the script's next call ends it.
+`PassState` names these stages.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -88,6 +93,19 @@ class LoopIterator(Generic[T]):
         self._items.close()
 
 
+class PassState(Enum):
+    """Where the script is, relative to the loop body of one pass."""
+
+    RUNNING = auto()
+    """The script runs the loop's body."""
+    LEFT = auto()
+    """The script has left the loop during this pass, by a `break` or an error."""
+    RETURNED = auto()
+    """The script had left the loop, and now asks it for the next item."""
+    AFTER_LOOP = auto()
+    """The loop has ended. This pass has no item, and takes a late `all_reduce` of the script."""
+
+
 @dataclass
 class Iteration:
     """The state of one pass through a loop's body.
@@ -96,7 +114,8 @@ class Iteration:
         is_replay: see `Item`.
         share: this machine's share of the step; None until the step's data is split.
         is_splitting: whether the loop over `split` has yet to end.
-        is_left: whether the program has left the loop: by a `break`, an error, or at its end.
+        state: see `PassState`.
+        is_cut_short: whether a signal has reached the script in the middle of this pass.
         is_step: whether all machines have reduced a gradient in this pass.
         reduced: the optimizers for which `all_reduce` was called in this pass.
         stepped: the optimizers that have completed a step in this pass.
@@ -108,13 +127,19 @@ class Iteration:
     is_replay: bool = False
     share: Share | None = None
     is_splitting: bool = False
-    is_left: bool = False
+    state: PassState = PassState.RUNNING
+    is_cut_short: bool = False
     is_step: bool = False
     reduced: set[Optimizer] = field(default_factory=set)
     stepped: set[Optimizer] = field(default_factory=set)
     uncleared: set[Optimizer] = field(default_factory=set)
     undo: Callable[[], None] | None = None
     until_reduced: ExitStack = field(default_factory=ExitStack)
+
+    @property
+    def is_left(self) -> bool:
+        """Whether the script is outside the loop: after a `break`, an error, or the loop's end."""
+        return self.state in (PassState.LEFT, PassState.AFTER_LOOP)
 
 
 class Iterations:
@@ -133,11 +158,13 @@ class Iterations:
         self._session = session
         self._loops = loops
         self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
+        # The newest pass of any loop, by which a loop notices that another one has run inside it.
         self._latest_pass: Iteration | None = None
-        self._abandoned_pass: Iteration | None = None
+        # Whether a loop is running. Only then may a signal have to wait for the end of a step.
         self._is_in_loop = False
+        # Whether an interrupt has asked for the state to be stored, and that has yet to happen.
         self._is_store_due = False
-        self._is_cut_short = False
+        # Whether that interrupt has made the script leave its loop.
         self._was_left_by_signal = False
         self._skipping = ExitStack()
         self._hooks = ExitStack()
@@ -216,7 +243,8 @@ class Iterations:
                     if not last_iteration.is_step:
                         self._loops.pass_ends(is_step=False)
                     continue
-                last_iteration.is_left = False
+                if last_iteration.state is PassState.LEFT:
+                    last_iteration.state = PassState.RETURNED
                 self._is_in_loop = True
                 if not (last_iteration.reduced or is_replay):
                     self._check_passed(may_pass)
@@ -266,8 +294,7 @@ class Iterations:
 
     def _loop_is_left(self, iteration: Iteration) -> None:
         """Runs when the program leaves a loop early, as by `break` or an exception."""
-        iteration.is_left = True
-        self._abandoned_pass = iteration
+        iteration.state = PassState.LEFT
         self._is_in_loop = False
         self._skipping.close()
         # After an error of the GPU, these calls fail, too, and must not hide that error.
@@ -306,9 +333,8 @@ class Iterations:
             if self.current is not None and self.current.stepped:
                 return
         if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
-            self._was_left_by_signal = (
-                self.current is not None and self.current is self._abandoned_pass
-            )
+            state = None if self.current is None else self.current.state
+            self._was_left_by_signal = state in (PassState.LEFT, PassState.RETURNED)
         self._is_store_due = True
         self._store_if_due()
 
@@ -326,7 +352,6 @@ class Iterations:
 
     def _pass_begins(self, is_replay: bool) -> Iteration:
         iteration = self.current = self._latest_pass = Iteration(is_replay)
-        self._is_cut_short = False
         self._was_left_by_signal = False
         if is_replay:
             iteration.undo = self._undoer_of_replay()
@@ -381,12 +406,13 @@ class Iterations:
         loops.loop_ends()
         if last_iteration is not None and (last_iteration.is_replay or not last_iteration.reduced):
             # The script may reduce the rest of an accumulation after its loop.
-            self.current = Iteration(share=last_iteration.share, is_left=True)
+            self.current = Iteration(share=last_iteration.share, state=PassState.AFTER_LOOP)
             if self._session is not None and last_iteration.is_replay:
                 self._session.step_begins()
         elif loops.was_stopped or loops.is_behind:
             # Such a call has no gradient to reduce here, and must have no effect.
-            self.current = Iteration(share=Share(1, [0], False), is_left=True, undo=lambda: None)
+            share = Share(1, [0], False)
+            self.current = Iteration(share=share, state=PassState.AFTER_LOOP, undo=lambda: None)
         self.equalize()
 
     def _is_manual(self) -> bool:
@@ -453,7 +479,8 @@ class Iterations:
 
     def _signal_arrives(self, may_enter: bool) -> None:
         self.is_interrupted = True
-        self._is_cut_short = self._is_in_step()
+        if self.current is not None:
+            self.current.is_cut_short = self._is_in_step()
         self._is_store_due = True
         if may_enter:
             self._store_if_due()
@@ -469,7 +496,7 @@ class Iterations:
         if not iteration.reduced:
             session.accumulation.loop_is_left()
         has_stepped = iteration.reduced <= iteration.stepped or session.accumulation.is_manual
-        is_complete = iteration.is_step and has_stepped and not self._is_cut_short
+        is_complete = iteration.is_step and has_stepped and not iteration.is_cut_short
         self._was_left_by_signal = self.is_interrupted
         end = self._loops.position_after_loop(iteration.is_step, is_over=False)
         session.keep_left_loop(end, is_complete)
