@@ -1,4 +1,4 @@
-"""Commands for developers of thinwire. Run them from the repository's root:
+"""Commands for developers of thinwire. Run them from the repository's root.
 
     python -m bench.commands chaos       injects faults into training runs, and checks the results
     python -m bench.commands demo-hub    kills and restarts a hub and one of its three workers
