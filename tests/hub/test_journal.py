@@ -16,7 +16,6 @@ import pytest
 import thinwire as tw
 from tests.hub.hub_cases import PER_WORKER, SIGNTOPK, STREAM, Worker, begun, core, same_state
 from thinwire.errors import ConfigError
-from thinwire.hub import journal as journal_module
 from thinwire.hub.journal import HEAD, MAGIC, MARK, Journal, Record, record_at
 from thinwire.hub.state import about_of, check_same_run, decode, encode
 
@@ -219,7 +218,7 @@ def test_one_folder_is_one_hubs(tmp_path: Path) -> None:
 
 def test_a_folder_lasts_or_says_why_it_cannot_be_had(tmp_path: Path, monkeypatch) -> None:
     synced: list[Path] = []
-    monkeypatch.setattr(journal_module, "sync_folder", synced.append)
+    monkeypatch.setattr("thinwire.base.files.sync_folder", synced.append)
     Journal(tmp_path / "a" / "b").close()
     assert sorted(synced) == [tmp_path, tmp_path / "a"]
     Journal(tmp_path / "a" / "b").close()

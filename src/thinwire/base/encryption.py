@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.base.files import private, sync_folder, to_text
+from thinwire.base.files import PRIVATE, NoLinks, durable_file, to_text, write_durably
 from thinwire.base.platforms import native
 from thinwire.base.units import LINE
 from thinwire.base.warning import log_warning
@@ -213,12 +213,11 @@ def make_key_file(path: Path, random: Callable[[int], bytes] = os.urandom) -> Sh
     secret = random(SECRET)
     key = SharedKey(secret, str(path))
     try:
-        with open(path, "x", encoding="ascii", opener=private) as file:
-            file.write(f"thinwire-key-1 {secret.hex()}\n")
-            # Nothing that the key encrypts would open if a power cut left this file empty.
-            file.flush()
-            os.fsync(file.fileno())
-        sync_folder(Path(path).parent)
+        try:
+            with durable_file(Path(path), PRIVATE, replaces=False) as file:
+                file.write(_key_line(secret))
+        except NoLinks:  # As on a USB stick.
+            replace_key_file(Path(path), secret)
     except FileExistsError:
         try:
             there = f"with fingerprint {read_key_file(path).fingerprint}"
@@ -228,6 +227,15 @@ def make_key_file(path: Path, random: Callable[[int], bytes] = os.urandom) -> Sh
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror}") from None
     return key
+
+
+def replace_key_file(path: Path, secret: bytes) -> None:
+    """Writes a key file in place of any earlier one; raises an OSError if that fails."""
+    write_durably(path, _key_line(secret), PRIVATE)
+
+
+def _key_line(secret: bytes) -> bytes:
+    return f"thinwire-key-1 {secret.hex()}\n".encode()
 
 
 def read_key_file(path: str | Path) -> SharedKey:

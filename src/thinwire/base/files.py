@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -62,42 +63,99 @@ class Sealed:
         self._file.write(self._check.to_bytes(CHECK, "little"))
 
 
+PRIVATE = 0o600
+"""The mode of a file that only its owner can read."""
+
+
+class NoLinks(OSError):
+    """The disk does not support hard links, without which two writers could create one file."""
+
+
+@contextmanager
+def durable_file(
+    path: Path,
+    mode: int = 0o666,
+    *,
+    part: Path | None = None,
+    replaces: bool = True,
+    syncs: bool = True,
+) -> Iterator[IO[bytes]]:
+    """Yields a file to write. After the block, it is complete and on the disk under its name.
+
+    Every file that stored data depends on is written this way. After an error, a kill or a power
+    cut, `path` has either its earlier content or all of the new one.
+
+    Args:
+        path: the file's path. If that is a link, the link is replaced, and not its target.
+        mode: the file's permissions, from which the umask is subtracted.
+        part: the file's name while it is written; by default `part_of(path)`. With a fixed name,
+            the next write removes what a killed writer has left.
+        replaces: whether an existing file is replaced.
+        syncs: False does not wait for the disk. That suits a cache whose readers verify each file.
+
+    Raises:
+        FileExistsError: `path` exists, and `replaces` is False.
+        NoLinks: it does not exist, but the disk cannot keep others from creating it meanwhile.
+    """
+    part = part or path.with_name(part_of(path.name))
+    try:
+        with open(part, "wb", opener=partial(os.open, mode=mode)) as file:
+            yield file
+            if syncs:
+                file.flush()
+                os.fsync(file.fileno())
+        (native.replace if replaces else _publish)(part, path)
+    finally:
+        with suppress(OSError):  # An earlier error is the one to report.
+            native.remove(part)
+    if syncs:
+        sync_folder(path.parent)
+
+
+def _publish(part: Path, path: Path) -> None:
+    try:
+        native.publish(part, path)
+    except OSError as error:
+        if error.errno in (errno.EPERM, errno.ENOSYS, errno.ENOTSUP):
+            if os.path.lexists(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
+            raise NoLinks(error.errno, error.strerror) from error
+        raise
+
+
+def part_of(name: str) -> str:
+    """Returns a hidden, unique temporary name, under which `name` is written before publishing."""
+    folder, slash, file = name.rpartition("/")
+    return f"{folder}{slash}.{file}-{os.urandom(6).hex()}.part"
+
+
+def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
+    """Writes a `durable_file` with this content."""
+    with durable_file(path, mode) as file:
+        file.write(content)
+
+
+def make_folder(folder: Path, mode: int = 0o777) -> None:
+    """Makes a folder and its parents if they are missing, so that they survive a power cut."""
+    missing = [each for each in (folder, *folder.parents) if not each.exists()]
+    folder.mkdir(mode, parents=True, exist_ok=True)
+    for each in missing:
+        with suppress(PermissionError):  # A parent may be writable, and yet not readable.
+            sync_folder(each.parent)
+
+
 @contextmanager
 def written(path: Path, magic: bytes) -> Iterator[Sealed]:
-    """Yields a `Sealed` writer; after the block, the complete file is on the disk.
-
-    If the block or the disk fails, an existing file of that name is left unchanged.
+    """Yields a `Sealed` writer of a `durable_file` that only its owner can read.
 
     Args:
         path: the file's path.
         magic: the first bytes of the file.
     """
-    temporary = path.with_suffix(".part")
-    try:
-        with open(temporary, "wb", opener=private) as file:
-            sealed = Sealed(file, magic)
-            yield sealed
-            sealed.end()
-            file.flush()
-            os.fsync(file.fileno())
-        native.replace(temporary, path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-    sync_folder(path.parent)
-
-
-def private(path: str, flags: int) -> int:
-    """An `opener` for `open` that lets only the owner read a new file."""
-    return os.open(path, flags, 0o600)
-
-
-def put(path: Path, content: bytes) -> None:
-    """Writes a new file that only its owner can read, and syncs it to the disk."""
-    with open(path, "wb", opener=private) as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
+    with durable_file(path, PRIVATE, part=path.with_suffix(".part")) as file:
+        sealed = Sealed(file, magic)
+        yield sealed
+        sealed.end()
 
 
 def whole(data: bytes, magic: bytes) -> memoryview | None:
@@ -239,31 +297,21 @@ def check_writable(file: Path | None) -> None:
 
 
 def write_atomically(file: Path, content: bytes) -> None:
-    """Atomically writes a file that other users may read.
+    """Writes a `durable_file` that the user has named. It keeps the mode of an earlier file.
 
     Raises:
         ConfigError: the folder is missing, full or not writable.
     """
     check_writable(file)
-    temporary = None
+    part = file.with_name(part_of("thinwire"))  # The user's name may leave no room for a suffix.
     try:
-        with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".part-", delete=False) as part:
-            temporary = part.name
-            part.write(content)
-            part.flush()
-            os.fsync(part.fileno())
-        # A temporary file is private. The final one gets the mode of the file it replaces, or what
-        # the umask allows.
-        there = os.path.exists(file)
-        with suppress(OSError):  # FAT and some network disks have no file modes.
-            os.chmod(temporary, os.stat(file).st_mode & 0o777 if there else 0o666 & ~_umask())
-        native.replace(Path(temporary), file)
-    except BaseException as error:
-        if temporary is not None and os.path.exists(temporary):
-            os.unlink(temporary)
-        if isinstance(error, OSError):
-            raise ConfigError(f"{file} could not be written: {error.strerror}") from error
-        raise
+        with durable_file(file, part=part) as opened:
+            # There may be no earlier file, and FAT and some network disks have no file modes.
+            with suppress(OSError):
+                os.chmod(part, os.stat(file).st_mode & 0o777)
+            opened.write(content)
+    except OSError as error:
+        raise ConfigError(f"{file} could not be written: {error.strerror}") from error
 
 
 def read_at_most(file: Path, most: int) -> bytes:
@@ -338,12 +386,6 @@ def parse_json(text: str) -> Any:
             if depth > DEEPEST:
                 raise ValueError("its lists and objects are nested too deep")
     return value
-
-
-def _umask() -> int:
-    mask = os.umask(0)
-    os.umask(mask)
-    return mask
 
 
 def is_full(error: BaseException) -> bool:

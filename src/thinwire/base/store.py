@@ -18,7 +18,15 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.encryption import PIECE_TAG, START, SharedKey, read_key_file
-from thinwire.base.files import Sealed, sync_folder, written
+from thinwire.base.files import (
+    NoLinks,
+    Sealed,
+    durable_file,
+    make_folder,
+    part_of,
+    sync_folder,
+    written,
+)
 from thinwire.base.location import HIDDEN, locate, secrets_in, shown
 from thinwire.base.platforms import native
 from thinwire.errors import ConfigError, FrameError
@@ -304,12 +312,6 @@ class EncryptedStore(Store):
         return (f"run {self._run} object {name}" if bound else f"object {name}").encode()
 
 
-def _part_of(name: str) -> str:
-    """Returns a hidden, unique temporary name, under which `name` is written before publishing."""
-    folder, slash, file = name.rpartition("/")
-    return f"{folder}{slash}.{file}-{os.urandom(6).hex()}.part"
-
-
 class FolderStore(Backend):
     """A store in a local folder, or in one that all machines have mounted.
 
@@ -328,7 +330,7 @@ class FolderStore(Backend):
 
     def make(self) -> None:
         if not self._made:
-            self.path.mkdir(parents=True, exist_ok=True)
+            make_folder(self.path)
         self._made = True
 
     def create(self, name: str, data: bytes) -> bool:
@@ -337,28 +339,20 @@ class FolderStore(Backend):
     def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
         self.make()
         for folder in list(Path(name).parents)[-2::-1]:
-            (self.path / folder).mkdir(exist_ok=True)
-        path, part = self.path / name, self.path / _part_of(name)
-        try:
-            with open(part, "wb") as file:
-                file.writelines(pieces)
+            with suppress(FileExistsError):
+                (self.path / folder).mkdir()
                 if self._is_durable:
-                    file.flush()
-                    os.fsync(file.fileno())
-            native.publish(part, path)
+                    sync_folder(self.path / folder.parent)
+        try:
+            with durable_file(self.path / name, replaces=False, syncs=self._is_durable) as file:
+                file.writelines(pieces)
         except FileExistsError:
             return False
-        except OSError as error:
-            if error.filename2 and error.errno in (errno.EPERM, errno.ENOSYS, errno.ENOTSUP):
-                raise ConfigError(
-                    f"{self}: its disk cannot link files ({error.strerror}), so two workers could "
-                    "write the same file; use a folder on another disk"
-                ) from error
-            raise
-        finally:
-            native.remove(part)
-        if self._is_durable:
-            sync_folder(path.parent)
+        except NoLinks as error:
+            raise ConfigError(
+                f"{self}: its disk cannot link files ({error.strerror}), so two workers could "
+                "write the same file; use a folder on another disk"
+            ) from error
         return True
 
     def get(self, name: str) -> bytes | None:
@@ -536,7 +530,7 @@ class UrlStore(Backend):
                 # Another worker has made a part of it meanwhile.
                 fs.invalidate_cache()
                 fs.makedirs(folder, exist_ok=True)
-            with self._renamed(fs, _part_of(name), name) as file:
+            with self._renamed(fs, part_of(name), name) as file:
                 file.write(data)
 
     def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from thinwire.base.encryption import SharedKey
+from thinwire.base.files import make_folder, write_durably
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
 
@@ -35,9 +36,9 @@ def remember_deputies(
         if not deputies:
             file.unlink()
             return
-        file.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(file.parent)
         lines = " ".join(listener.target for listener in listeners), " ".join(deputies)
-        file.write_text("\n".join(lines))
+        write_durably(file, "\n".join(lines).encode())
 
 
 def known_deputies(key: SharedKey, listener: Address) -> list[Address]:
@@ -45,7 +46,7 @@ def known_deputies(key: SharedKey, listener: Address) -> list[Address]:
     addresses: list[Address] = []
     for file in sorted((cache_folder() / "deputies").glob(f"{key.fingerprint}-*.ports")):
         with suppress(OSError, ValueError, ConfigError):
-            listeners, deputies = file.read_text().split("\n")
+            listeners, deputies = file.read_text("utf-8").split("\n")
             if listener.target in listeners.split():
                 addresses += [
                     Address.of(f"{target}/{listener.folder}") for target in deputies.split()

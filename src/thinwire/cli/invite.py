@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
-from thinwire.base.encryption import SECRET, make_key_file, read_key_file
-from thinwire.base.files import NoLocks, lock, open_lock_of_machine
+from thinwire.base.encryption import SECRET, make_key_file, read_key_file, replace_key_file
+from thinwire.base.files import NoLocks, lock, make_folder, open_lock_of_machine, write_durably
 from thinwire.base.log import LOG
 from thinwire.base.store import open_store
 from thinwire.cli.addresses import addresses_of
@@ -102,12 +102,13 @@ def key_of_listener(folder: Path, listen: Address, invitation: Invitation | None
                     "with. For a new run, name another folder with --join"
                 )
             if not folder.exists():
-                folder.mkdir(parents=True)
+                make_folder(folder)
                 (folder / ".gitignore").write_text("*\n")  # The folder may be in a Git repository.
             secret = secret_of_directory() if invitation is None else invitation.secret
             make_key_file(file, lambda _: secret)
         remember(read_key_file(file).secret)
-        (folder / ADDRESS_FILE).write_text("".join(f"{a.target}\n" for a in addresses_of(listen)))
+        targets = "".join(f"{address.target}\n" for address in addresses_of(listen))
+        write_durably(folder / ADDRESS_FILE, targets.encode())
     except OSError as error:
         raise ConfigError(
             f"{folder} cannot be written: {error.strerror}. Name another folder with --join"
@@ -135,8 +136,7 @@ def _renew_key(folder: Path) -> None:
                 file=sys.stderr,
             )
         replace_remembered(old_secret, new_secret)
-        (folder / KEY_FILE).unlink()
-        make_key_file(folder / KEY_FILE, lambda _: new_secret)
+        replace_key_file(folder / KEY_FILE, new_secret)
     except OSError as error:
         raise ConfigError(f"{error.filename} cannot be written: {error.strerror}") from None
 

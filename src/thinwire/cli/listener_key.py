@@ -10,7 +10,8 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
-from thinwire.base.encryption import SECRET, make_key_file, read_key_file
+from thinwire.base.encryption import SECRET, make_key_file, read_key_file, replace_key_file
+from thinwire.base.files import make_folder
 from thinwire.errors import ConfigError
 
 KEY_FILE = ".key"
@@ -38,7 +39,7 @@ def remember(secret: bytes) -> None:
     """Makes a key that of the working directory, unless it has one."""
     # If this fails, only a new folder gets a new invitation.
     with suppress(OSError, ConfigError):
-        _remembered_keys().mkdir(0o700, parents=True, exist_ok=True)
+        make_folder(_remembered_keys(), 0o700)
         make_key_file(_file_of_directory(), lambda _: secret)
 
 
@@ -50,5 +51,4 @@ def replace_remembered(old: bytes, new: bytes) -> None:
         except ConfigError:
             continue
         if is_old:
-            file.unlink()
-            make_key_file(file, lambda _: new)
+            replace_key_file(file, new)

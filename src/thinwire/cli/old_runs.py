@@ -8,6 +8,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from thinwire.base.files import PRIVATE, make_folder, write_durably
 from thinwire.base.platforms import native
 from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
 from thinwire.errors import ConfigError
@@ -45,13 +46,11 @@ def set_aside(folder: Path, seed: int, key: Path | None = None) -> Path | None:
             return None
         raise cannot_move(folder, str(error.strerror)) from None
     try:
-        folder.mkdir(exist_ok=True)
+        make_folder(folder)
         with suppress(OSError):  # Some network disks have no modes.
             shutil.copymode(target, folder)
         for name in (each for each in KEPT_FILES if (target / each).exists()):
-            # Private from the start, since one of them is the key.
-            (folder / name).touch(0o600)
-            (folder / name).write_bytes((target / name).read_bytes())
+            write_durably(folder / name, (target / name).read_bytes(), PRIVATE)  # One is the key.
     except OSError as error:
         raise ConfigError(
             f"the old run is kept in {target}, but {folder} cannot be written: {error.strerror}. "

@@ -24,12 +24,13 @@ from typing import Any, NamedTuple
 from isal.isal_zlib import crc32, crc32_combine
 
 from thinwire.base.files import (
+    PRIVATE,
     NoLocks,
     lock,
+    make_folder,
     open_lock_of_machine,
-    put,
-    sync_folder,
     whole,
+    write_durably,
     written,
 )
 from thinwire.base.platforms import linux, native
@@ -94,10 +95,7 @@ class Journal:
         self.folder = folder
         native.require_posix("a hub's server", "start it on another machine, or in WSL")
         try:
-            made = [new for new in (folder, *folder.parents) if not new.exists()]
-            folder.mkdir(0o700, parents=True, exist_ok=True)
-            for new in made:
-                sync_folder(new.parent)
+            make_folder(folder, 0o700)
             self._lock = (folder / "lock").open("w")
         except OSError as error:
             raise ConfigError(
@@ -176,10 +174,7 @@ class Journal:
         fresh = not path.exists() or path.stat().st_size < len(MAGIC)
         if fresh:
             # Neither a full disk nor a crash may leave an empty file.
-            part = path.with_suffix(".part")
-            put(part, MAGIC)
-            part.rename(path)
-            sync_folder(self.folder)
+            write_durably(path, MAGIC, PRIVATE)
         # With O_DSYNC a write returns once the data is on disk, which saves a separate sync call.
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_DSYNC)
         self.generation, self.size = generation, os.fstat(self._file).st_size
@@ -250,8 +245,7 @@ class Journal:
 
     def _cut(self, file: Path, data: bytes, end: int) -> None:
         torn = file.with_suffix(f".{end}.torn")
-        put(torn, data[end:])
-        sync_folder(self.folder)
+        write_durably(torn, data[end:], PRIVATE)
         with file.open("r+b") as whole_part:
             whole_part.truncate(end)
             os.fsync(whole_part.fileno())

@@ -15,7 +15,7 @@ from typing import IO, Any
 
 from thinwire.algorithm.exchange.chain import stream
 from thinwire.algorithm.stats import Stats
-from thinwire.base.platforms import native
+from thinwire.base.files import durable_file, make_folder
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.local_steps.runtime.group import Group
@@ -176,30 +176,30 @@ def _send(
     path: Path, size: int, chain: list[int], rank: int, keep: bool
 ) -> CommCoroutine[Exception | None]:
     """Sends or receives a file; a received file gets its name only if complete and if `keep`."""
-    # Several ranks of a machine may receive the same file.
-    part = path.with_name(f"{path.name}.{rank}.part")
+    is_source = rank == chain[0]
+    stores = keep and not is_source
     trouble: Exception | None = None
     with ExitStack() as stack:
         file: IO[bytes] = stack.enter_context(open(os.devnull, "r+b"))
         try:
-            if rank != chain[0]:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                stack.callback(part.unlink, missing_ok=True)
-            # Without a buffer, so that a full disk shows in `write`.
-            opened = open(path, "rb") if rank == chain[0] else open(part, "wb", 0)  # noqa: SIM115
-            file = stack.enter_context(opened)
+            if is_source:
+                file = stack.enter_context(open(path, "rb"))
+            elif stores:
+                make_folder(path.parent)
+                # Several ranks of a machine may receive the same file.
+                part = path.with_name(f"{path.name}.{rank}.part")
+                file = stack.enter_context(durable_file(path, part=part))
         except OSError as error:
             trouble = error
         sent = stream(size, chain, rank, 0, reader_of(file), lambda _, data: file.write(data))
         trouble = (yield from sent) or trouble
-        if rank == chain[0] or trouble is not None or not keep:
-            return trouble
         try:
-            if file.tell() != size:
-                raise OSError(f"only {file.tell()} of {size} bytes were written")
-            os.fsync(file.fileno())
-            native.replace(part, path)
-        except OSError as error:
+            with stack.pop_all():  # An error in this block discards the received file.
+                if trouble is not None:
+                    raise trouble
+                if stores and file.tell() != size:
+                    raise OSError(f"only {file.tell()} of {size} bytes were written")
+        except Exception as error:
             return error
     return None
 

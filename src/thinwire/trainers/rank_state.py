@@ -20,8 +20,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire.base import tensor_file
-from thinwire.base.files import lock
-from thinwire.base.platforms import native
+from thinwire.base.files import durable_file, lock, make_folder
 from thinwire.base.volumes import open_lock_of_folder
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
@@ -235,11 +234,9 @@ def write_own_state(file: Path, rounds: LocalSGD, of_trainer: object = None) -> 
         of_trainer: the trainer's own state; see `OF_TRAINER`.
     """
     state = state_of(rounds, of_trainer)
-    file.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = file.with_name(f"{file.name}.part")
-    with unfinished.open("wb") as opened:
+    make_folder(file.parent)
+    with durable_file(file, part=file.with_name(f"{file.name}.part")) as opened:
         tensor_file.save(state, opened)
-    native.replace(unfinished, file)
 
 
 def remove_own_state(file: Path, *beside: str) -> None:

@@ -14,6 +14,7 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
+from thinwire.base.files import make_folder, write_durably
 from thinwire.cli.addresses import hardware_addresses
 from thinwire.cli.deputies import cache_folder
 from thinwire.cli.join.host import Claim
@@ -30,7 +31,7 @@ def read_claims(seed: int) -> list[Claim]:
     claims = []
     for file in sorted(_folder(seed).glob("*")):
         with suppress(OSError, ValueError):
-            line, *hardware = file.read_text().split("\n")
+            line, *hardware = file.read_text("utf-8").split("\n")
             start_count, host = line.split(" ", 1)
             claims.append(Claim(int(file.name), int(start_count), _is_this_host(host, hardware)))
     return claims
@@ -46,6 +47,6 @@ def _is_this_host(name: str, hardware: list[str]) -> bool:
 def write_claim(seed: int, claim: Claim) -> None:
     """Saves a claim to disk. If that fails, the machine just gets another number next time."""
     with suppress(OSError):
-        _folder(seed).mkdir(parents=True, exist_ok=True)
+        make_folder(_folder(seed))
         lines = [f"{claim.start} {socket.gethostname()}", *sorted(hardware_addresses())]
-        (_folder(seed) / str(claim.machine)).write_text("\n".join(lines))
+        write_durably(_folder(seed) / str(claim.machine), "\n".join(lines).encode())

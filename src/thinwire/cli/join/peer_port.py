@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import make_key_file, read_key_file
+from thinwire.base.files import make_folder, write_durably
 from thinwire.base.log import LOG
 from thinwire.base.network import address_towards
 from thinwire.base.store import Store, open_store
@@ -139,7 +140,7 @@ class RealPeerPort:
             return
         # With these two files, `thinwire export` finds the key as in a listener's folder.
         with suppress(OSError, ConfigError):
-            (self._folder / ADDRESS_FILE).write_text(f"{self._listeners[0].target}\n")
+            write_durably(self._folder / ADDRESS_FILE, f"{self._listeners[0].target}\n".encode())
             make_key_file(self._folder / KEY_FILE, lambda _: self._key.secret)
         LOG.info(
             "this machine has stored states that the listener lacks. They are kept in %s. The same "
@@ -180,7 +181,7 @@ class RealPeerPort:
     def _writable_folder(self) -> Path:
         assert self._folder is not None
         try:
-            self._folder.mkdir(0o700, parents=True, exist_ok=True)
+            make_folder(self._folder, 0o700)
         except OSError:  # Containers often have no home directory.
             self._folder = Path(tempfile.mkdtemp(prefix="thinwire-"), self._folder.name)
         return self._folder

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.encryption import read_key_file
+from thinwire.base.files import make_folder
 from thinwire.base.store import open_store
 from thinwire.base.traffic import Traffic
 from thinwire.coordination.machine.channel import NO_PEER_PORT, Channel, FolderChannel
@@ -91,7 +92,7 @@ class MachineOptions:
             folder: the training's folder in the run's store; "" for the command's first training.
         """
         store = open_store(f"{self.disk}{folder}", key=self.key)
-        Path(self.disk).mkdir(0o700, parents=True, exist_ok=True)
+        make_folder(Path(self.disk), 0o700)
         return Driver(store, timeout=0.0)
 
     def kept_states(self, folder: str = "") -> Driver | None:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from thinwire.base.files import write_atomically
+from thinwire.base.files import durable_file, write_atomically
 from thinwire.base.warning import log_warning
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.newest import (
@@ -157,8 +157,9 @@ def _rebuild(trainer: Any) -> Path | None:
             }
             for name, value in content.items():
                 # Other ranks of this machine write the same.
-                torch.save(value, part := folder / f"{name}.{global_place()[0]}.part")
-                part.replace(folder / name)
+                part = folder / f"{name}.{global_place()[0]}.part"
+                with durable_file(folder / name, part=part) as file:
+                    torch.save(value, file)
             write_atomically(folder / STATE, held.of_trainer["state"].encode())
             log_warning(
                 "missing-checkpoint",

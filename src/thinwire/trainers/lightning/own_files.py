@@ -25,6 +25,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torch import nn
 
 from thinwire.base import tensor_file
+from thinwire.base.files import durable_file
 from thinwire.base.private_apis.lightning import asked_for_last
 from thinwire.base.store import equal_parts
 from thinwire.base.warning import log_warning
@@ -73,12 +74,8 @@ def write(
         with system.open(path, "wb") as file:
             tensor_file.save(states, file)
         return
-    # If the process is killed while it writes, the previous file is still there when it restarts.
-    # If the path is a link, this replaces the link, and not the file that it points to.
-    part = f"{path}.part"
-    with open(part, "wb") as file:
+    with durable_file(Path(path), part=Path(f"{path}.part")) as file:
         tensor_file.save(states, file)
-    os.replace(part, path)
 
 
 def resume(checkpoint: str, rank: int, rounds: Sequence[LocalSGD], global_step: int | None) -> bool:
@@ -195,7 +192,8 @@ def _rebuild(lost: Iterable[Path], module: nn.Module, file: Path) -> Path | None
             weights = {**module.state_dict(), **held.weights}
             content = {"state_dict": weights, "optimizer_states": held.optimizers}
             file.parent.mkdir(parents=True, exist_ok=True)
-            torch.save({**held.of_trainer, **content}, file)
+            with durable_file(file) as opened:
+                torch.save({**held.of_trainer, **content}, opened)
             log_warning(
                 "missing-checkpoint",
                 "no rank sees %s: the fit resumes from the ranks' files beside it",
