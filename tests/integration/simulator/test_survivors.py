@@ -15,7 +15,7 @@ from thinwire.cli.join.registry import Registry
 from thinwire.sync.state.states import position_of
 
 MAX_PAUSE = 20.0
-FOUND_A_FAULT = (600,)
+FOUND_A_FAULT = (600, 90311, 200090, 200961)
 
 
 def scenario_of(*faults: Fault, machines=3, steps=24, **more) -> Scenario:
@@ -81,6 +81,23 @@ def test_one_machine_after_another_is_switched_off(order) -> None:
     survivors = last_scripts(cluster, *{*range(5)} - {*order})
     assert_end_together(survivors)
     assert all(longest_pause(each) < MAX_PAUSE for each in survivors)
+
+
+@pytest.mark.slow
+def test_a_survivor_that_is_still_computing_when_the_store_moves_stays_a_member() -> None:
+    # Machines 1 and 2 were connected through the listener, and 2 is in a step of 30 seconds.
+    machines = tuple(Hardware(1000, 24, is_reachable=n in (0, 3)) for n in range(4))
+    slowed = Fault("slow steps", 2, 4, counts="all", seconds=40)
+    cluster = checked(slowed, Fault("departure", 0, 5), machines=machines, steps=12)
+    survivors = last_scripts(cluster, 1, 2, 3)
+    assert_end_together(survivors)
+    assert "lost the other machines" not in str(cluster.timeline)
+
+
+def test_a_member_that_has_moved_on_before_the_store_moves_is_not_awaited() -> None:
+    cluster = play(survivors_from_seed(200021))
+    check(cluster)
+    assert "waiting for machine 2 to agree" not in str(cluster.timeline)
 
 
 def test_a_single_survivor_pauses_briefly() -> None:

@@ -236,6 +236,7 @@ class Registry:
         if seed != self.seed:
             self.seed = seed
             self.seen = {}
+            self._lost_with_store = set()
         return seed
 
     def name_run(self, seed: int) -> None:
@@ -588,8 +589,10 @@ class Registry:
 
     def store_moves(self, lost: Iterable[int]) -> None:
         """Records that another port serves the run, since the `lost` machines do not answer."""
+        # The store may move twice in a row, as when a deputy gives way to another.
+        still_lost = {m for m in self._lost_with_store if not self._has_heartbeat_since_move(m)}
         self._versions_at_move = {m: seen.version for m, seen in list(self.seen.items())}
-        self._lost_with_store = set(lost)
+        self._lost_with_store = {*lost, *still_lost}
         self._outdated = {}
         self._moved_at = self.watched
 

@@ -75,29 +75,46 @@ class _Ballot(NamedTuple):
 
 
 class Quorum:
-    """Votes in the listener's store for this machine. `channel` provides the others' heartbeats."""
+    """Votes in the listener's store for this machine.
 
-    def __init__(self, identity: MachineId, channel: Channel) -> None:
+    Args:
+        identity: this machine.
+        channel: provides the others' heartbeats.
+        read_ungrouped: returns the machines that have told the store that they are in no group.
+    """
+
+    def __init__(
+        self,
+        identity: MachineId,
+        channel: Channel,
+        read_ungrouped: Callable[[], StoreCoroutine[set[int]]],
+    ) -> None:
+        self._read_ungrouped = read_ungrouped
         self._machine = identity.machine
         self._incarnation = identity.incarnation
         self._name = f"{identity.machine}.{identity.incarnation}"
         self._channel = channel
         self._waits = WaitLog()
-        self._has_presence = False
+        self._presence_name = ""
+        # After the store has lost the presences, these members have not shown theirs again yet.
+        self._not_back: set[int] = set()
 
     def show_presence(self, view: View) -> StoreCoroutine[None]:
         """Marks this machine as connected to the listener, and as a member of a view."""
         presence_name = f"{self._name}.{view.name}"
-        if presence_name not in (yield Names(PRESENT)):
-            self._has_presence = True
+        names = yield Names(PRESENT)
+        if self._presence_name and self._presence_name not in names:
+            self._not_back = {machine for machine, _ in view.members}
+        if presence_name not in names:
             yield Create(f"{PRESENT}/{presence_name}", b"")
+            self._presence_name = presence_name
             yield from self._remove_presences(kept_name=presence_name)
 
     def withdraw(self) -> StoreCoroutine[None]:
         """Shows that this machine is in no group, so that nobody waits for its vote."""
-        if self._has_presence:
+        if self._presence_name:
             yield from self._remove_presences(kept_name="")
-            self._has_presence = False
+            self._presence_name = ""
 
     def must_vote(
         self, view: View, exchange: int, awaited: Collection[int]
@@ -166,7 +183,11 @@ class Quorum:
             disconnected_since = {m: disconnected_since.get(m, time) for m in awaited - reachable}
             # A member without the store cannot vote, even if its connection to this member works.
             late = awaited & self.late()
-            absent = {*disconnected_since, *late} - {*ballot.present}
+            # A member shows its presence in a new store only when it next waits for the group. If
+            # its heartbeats arrive, it may just be in a long step, or be sending its state.
+            if self._not_back & disconnected_since.keys():
+                self._not_back -= yield from self._read_ungrouped()
+            absent = {*(disconnected_since.keys() - self._not_back), *late} - {*ballot.present}
             absent_since = {m: absent_since.get(m, time) for m in absent}
             awaited -= disconnected_since.keys() & late
             awaited -= {m for m, since in disconnected_since.items() if time - since > VOTE_TIMEOUT}
@@ -217,6 +238,7 @@ class Quorum:
         elsewhere = {
             presence.machine for presence in presences if presence.number >= view.number
         } - present
+        self._not_back -= {presence.machine for presence in presences}
         pairs = [name.split(".") for name in sorted(names) if name != NEXT]
         voted = {int(machine): int(suffix) for machine, suffix in pairs if suffix != LEFT}
         left = [int(machine) for machine, suffix in pairs if suffix == LEFT]

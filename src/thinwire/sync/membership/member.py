@@ -109,7 +109,7 @@ class Member:
         self._local_branch_name = f"{identity.machine}.{identity.incarnation}"
 
         self.bidder = Bidder(identity, setup.channel)
-        self.quorum = Quorum(identity, setup.channel)
+        self.quorum = Quorum(identity, setup.channel, self._read_ungrouped)
         self.link = LinkTimer(identity.listens, system.random_bytes, setup.driver.store.connections)
         self.transfers = TransferMeter(f"machine {identity.machine}", system)
         self.writer = StateWriter(setup.replica, self.transfers, system.random_bytes)
@@ -207,6 +207,10 @@ class Member:
         changes = self.setup.driver.store.changes
         assert changes is not None
         return Link(self.setup.network, changes, self._is_lost)
+
+    def _read_ungrouped(self) -> StoreCoroutine[set[int]]:
+        bids = yield from self.bidder.read()
+        return {machine for machine, bid in bids.items() if bid.standing != Standing.IN_GROUP}
 
     def _is_lost(self, machine: int, connection: Connection) -> bool:
         peer = self.setup.channel.view().peers.get(machine)

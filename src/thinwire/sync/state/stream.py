@@ -16,7 +16,8 @@ from threading import Event
 from typing import Any, NamedTuple
 
 from thinwire.base.host import Bytes
-from thinwire.coordination.store.calls import Pause, StoreCoroutine
+from thinwire.base.wait_log import WaitLog
+from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
 from thinwire.sync.state.spool import Spool, record_of
 from thinwire.sync.state.states import Progress, bytes_in
 from thinwire.transport.peers.messages import Call, Connection, Kind, Message, Network, Tag
@@ -49,7 +50,7 @@ class _Stream:
         self.inbox: deque[Message] = deque()
         self.sent = 0
         self._link = link
-        self._peer = peer
+        self.peer = peer
         call = Call(f"state.{name}", is_leader, self._on_message, link.wake.set)
         self._connection = link.network.connect(call)
 
@@ -60,7 +61,7 @@ class _Stream:
     def has_ended(self) -> bool:
         """Returns whether nothing more will arrive. Earlier messages may still be in the inbox."""
         is_alive = self._connection.state in ("connecting", "open")
-        return not is_alive or self._link.is_lost(self._peer, self._connection)
+        return not is_alive or self._link.is_lost(self.peer, self._connection)
 
     def close(self, flushes: bool = False) -> None:
         self._connection.close(flushes)
@@ -110,11 +111,15 @@ def send_state(
     total = bytes_in(entries)
     streams = [_Stream(link, name, machine, is_leader=True) for name, machine in newcomers.items()]
     uploads = [_Upload(stream, entries) for stream in streams]
+    waits = WaitLog()
+    start_time = yield from now()
     try:
         while uploads := [upload for upload in uploads if upload.advance()]:
             progress(min(upload.confirmed_bytes for upload in uploads), total)
             if not any(upload.stream.inbox for upload in uploads):
-                yield Pause(POLL_SECONDS)
+                time = yield Pause(POLL_SECONDS)
+                silent = [upload.stream.peer for upload in uploads if not upload.confirmed_bytes]
+                waits.remind(start_time, time, silent, "to accept the run's state")
     finally:
         for stream in streams:
             stream.close()
