@@ -7,16 +7,18 @@ import os
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 
 import psutil
 
-from thinwire.base.network import address_towards
+from thinwire.base.network import address_towards, is_loopback, resolved
 from thinwire.base.platforms import linux, native
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
 
-WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
+LOOPBACK = "127.0.0.1"
+WILDCARD_HOSTS = {"0.0.0.0": LOOPBACK, "[::]": "localhost"}
 """Maps each wildcard address to a loopback address at which this machine reaches itself.
 
 gRPC listens on IPv4 and on IPv6 at either of them."""
@@ -38,6 +40,14 @@ def addresses_of(listen: Address, environment: Mapping[str, str] = os.environ) -
     own = [Address(f"[{host}]" if ":" in host else host, listen.port) for host in _own_hosts()]
     found = list(dict.fromkeys([*_published(listen.port, environment), *own]))
     return found[:MAX_ADDRESSES] or [Address(WILDCARD_HOSTS[listen.host], listen.port)]
+
+
+def local_address(listen: Address) -> Address:
+    """Returns where a listener's own processes reach it: on loopback, which no network changes."""
+    if listen.host in WILDCARD_HOSTS:
+        return replace(listen, host=WILDCARD_HOSTS[listen.host])
+    is_local = any(map(is_loopback, resolved(listen.host.strip("[]"))))
+    return listen if is_local else replace(listen, host=LOOPBACK)
 
 
 def _published(port: int, environment: Mapping[str, str]) -> list[Address]:

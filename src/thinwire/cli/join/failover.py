@@ -171,7 +171,9 @@ class Failover:
 
     def update_port(self, is_allowed: bool) -> None:
         """Opens the peer port to other machines once the run has three, unless it is forbidden."""
-        if not self.is_serving:
+        if self.is_serving:
+            self.addresses = self._port.announce(is_needed=False)
+        else:
             is_needed = len({*self._run_registry.seen, self._machine}) > 2
             self.addresses = self._port.announce(is_needed) if is_allowed else self._port.withdraw()
 

@@ -143,7 +143,10 @@ class PeerPort(Protocol):
         """
 
     def announce(self, is_needed: bool) -> OpenPort:
-        """Opens the port to other machines if that is needed and allowed; returns its addresses."""
+        """Opens the port to other machines if that is needed and allowed; returns its addresses.
+
+        A port that is open follows this machine to a new address.
+        """
 
     def withdraw(self) -> OpenPort:
         """Closes the port to other machines for good, and returns its addresses."""

@@ -20,7 +20,7 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.platforms import native
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
-from thinwire.cli.addresses import WILDCARD_HOSTS, why_nobody_comes, why_unreachable
+from thinwire.cli.addresses import WILDCARD_HOSTS, local_address, why_nobody_comes, why_unreachable
 from thinwire.cli.deputies import known_deputies
 from thinwire.cli.invite import show_invitation
 from thinwire.cli.join import registry as timing
@@ -235,10 +235,7 @@ class RealHost:
     def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
         """Returns the command's environment, given the folder of its channel."""
         options = self._options.as_admitted(admission)
-        where = options.where
-        if options.listen is not None:
-            host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
-            where = str(replace(options.listen, host=host))
+        where = options.where if options.listen is None else str(local_address(options.listen))
         # srun needs the job's variables, and sets the variables of its tasks itself.
         is_srun = Path(self.words[0]).name == "srun"
         environment = (

@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING
 from thinwire.base.encryption import make_key_file, read_key_file
 from thinwire.base.files import make_folder, write_durably
 from thinwire.base.log import LOG
-from thinwire.base.network import address_towards
+from thinwire.base.network import address_towards, is_own
 from thinwire.base.store import Store, open_store
 from thinwire.base.traffic import Traffic
 from thinwire.base.warning import warn_once
+from thinwire.cli.addresses import LOOPBACK
 from thinwire.cli.deputies import cache_folder, remember_deputies
 from thinwire.cli.join.host import OpenPort
 from thinwire.cli.join.registry import STATES
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from thinwire.transport.listener.listener import Listener
 
 ANY_HOST = "0.0.0.0"
-LOOPBACK = "127.0.0.1"
 ASK_TIMEOUT = 5.0
 """Seconds in which the listener must tell this machine the address that it sees."""
 
@@ -64,6 +64,8 @@ class RealPeerPort:
         self._folder: Path | None = None
         self._listener: Listener | None = None
         self._addresses = OpenPort()
+        # This machine's address when it announced the port; "" if the user has named the host.
+        self._host = ""
         self._has_tried_to_announce = False
         self._is_closed = False
         self._lock = threading.RLock()
@@ -88,6 +90,9 @@ class RealPeerPort:
                     self._listen_publicly()
                 except ConfigError as error:
                     warn_once("unreachable", f"this machine cannot open a peer port: {error}")
+            elif self._host and not is_own(self._host):  # As after a new lease from DHCP.
+                with suppress(ConfigError):  # The machine has no new address yet.
+                    self._listen_publicly()
             return self._addresses
 
     def withdraw(self) -> OpenPort:
@@ -99,8 +104,7 @@ class RealPeerPort:
 
     def open(self) -> OpenPort:
         with self._lock:
-            if self._listener is None:
-                self._addresses = OpenPort(f"{LOOPBACK}:{self._listen(Address(LOOPBACK, 0))}")
+            self._local_listener()
             return self._addresses
 
     def store(self) -> Store:
@@ -148,35 +152,44 @@ class RealPeerPort:
         )  # fmt: skip
 
     def _listen_publicly(self) -> None:
+        """Opens the port to other machines, at this machine's present address."""
         choice = self._choice
+        listener = self._local_listener()
         if not isinstance(choice, Address):
-            host = _bracketed(address_towards(self._listeners[0].host, self._listeners[0].port))
-            target = f"{host}:{self._listen(Address(host, 0))}"
-            self._addresses = OpenPort(target, target)
-            return
-        self._listen(Address(ANY_HOST, choice.port))
-        host = self._host_as_seen() if choice.host == ANY_HOST else choice.host
-        self._addresses = OpenPort(f"{LOOPBACK}:{choice.port}", f"{host}:{choice.port}")
-        LOG.info("other machines will connect to this machine at %s", self._addresses.announced)
+            host = self._host_towards_listener()
+            announced = f"{_bracketed(host)}:{listener.add_address(Address(_bracketed(host), 0))}"
+        else:
+            if not self._addresses.announced:
+                listener.add_address(Address(ANY_HOST, choice.port))
+            host = self._host_towards_listener() if choice.host == ANY_HOST else ""
+            announced = f"{self._host_as_seen(host) if host else choice.host}:{choice.port}"
+        if isinstance(choice, Address) or self._addresses.announced:
+            LOG.info("other machines will connect to this machine at %s", announced)
+        self._host = host
+        self._addresses = self._addresses._replace(announced=announced)
 
-    def _host_as_seen(self) -> str:
+    def _host_towards_listener(self) -> str:
+        return address_towards(self._listeners[0].host, self._listeners[0].port)
+
+    def _host_as_seen(self, own_host: str) -> str:
         """Returns the host from which this machine's calls reach the listener, after any NAT."""
-        listener = self._listeners[0]
-        with suppress(OSError), connect_to(listener, ASK_TIMEOUT) as connected:
+        with suppress(OSError), connect_to(self._listeners[0], ASK_TIMEOUT) as connected:
             return _bracketed(host_as_seen(connected, self._key))
-        return _bracketed(address_towards(listener.host, listener.port))
+        return _bracketed(own_host)
 
-    def _listen(self, address: Address) -> int:
-        """Listens at an address instead of any earlier one, and returns the port's number."""
+    def _local_listener(self) -> Listener:
+        """Opens the port to this machine's own processes: on loopback, which no network changes."""
         with loading_grpc():
             from thinwire.transport.listener.listener import Listener
         if self._is_closed:
             raise ConfigError("the launcher is shutting down")
-        self._stop_listening()
-        self._listener = Listener(self._writable_folder(), address, self._key, self._traffic)
-        # A launcher that was killed as a deputy has left objects that say it serves the run.
-        shutil.rmtree(self._writable_folder() / "machines", ignore_errors=True)
-        return self._listener.port
+        if self._listener is None:
+            folder = self._writable_folder()
+            self._listener = Listener(folder, Address(LOOPBACK, 0), self._key, self._traffic)
+            self._addresses = OpenPort(f"{LOOPBACK}:{self._listener.port}")
+            # A launcher that was killed as a deputy has left objects that say it serves the run.
+            shutil.rmtree(folder / "machines", ignore_errors=True)
+        return self._listener
 
     def _writable_folder(self) -> Path:
         assert self._folder is not None
@@ -190,6 +203,7 @@ class RealPeerPort:
         if self._listener is not None:
             self._listener.close()
         self._listener = None
+        self._host = ""
         self._addresses = OpenPort()
 
 

@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,9 +19,13 @@ from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG
+from thinwire.base.network import is_loopback, is_own
 from thinwire.base.platforms import native, signals_named
 from thinwire.base.store import open_store
+from thinwire.base.system import REAL, Thread
 from thinwire.base.traffic import Traffic
+from thinwire.base.warning import warn_once
+from thinwire.cli.addresses import WILDCARD_HOSTS, local_address
 from thinwire.cli.join.port_keeper import PortKeeper
 from thinwire.cli.join.registry import Registry
 from thinwire.errors import ConfigError
@@ -32,6 +37,8 @@ if TYPE_CHECKING:
 
 HANDOVER_TIMEOUT = 10.0
 """Seconds within which a listener must release the port and the folder to the next listener."""
+ADDRESS_INTERVAL = 1.0
+"""Seconds between two checks that this machine still has the address at which it listens."""
 
 
 class Server:
@@ -61,6 +68,8 @@ class Server:
         claim = f"thinwire-{native.user_number()}-port-{address.port}"
         self._claim = Path(tempfile.gettempdir(), claim)
         self._listener: Listener | None = None
+        self._follower: Thread | None = None
+        self._is_closed = threading.Event()
 
     def keeper(self) -> PortKeeper:
         """Returns the `PortKeeper` that decides how long this port stays open."""
@@ -91,9 +100,40 @@ class Server:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)
+        local = local_address(self._address)
+        if self._address.host not in (local.host, *WILDCARD_HOSTS):
+            try:
+                self._listener.add_address(local)
+            except ConfigError:
+                self.close()
+                raise
+            self._is_closed.clear()
+            self._follower = REAL.start_thread(self._follow_address, "thinwire-address")
+
+    def _follow_address(self) -> None:
+        """Listens anew whenever this machine has lost the addresses that its host name had."""
+        listener = self._listener
+        assert listener is not None
+        while not self._is_closed.wait(ADDRESS_INTERVAL):
+            if any(is_own(host) and not is_loopback(host) for host in listener.hosts):
+                continue
+            try:
+                listener.add_address(self._address)
+                LOG.info("this machine has a new address, and listens at %s", listener.hosts[-1])
+            except ConfigError:
+                warn_once(
+                    "unreachable",
+                    f"{self._address.host} no longer leads to this machine, so it trains without "
+                    "the others until that address is back. If the address has changed for good, "
+                    "start all machines again, and give --listen a host name or a fixed address",
+                )
 
     def close(self) -> None:
         """Closes the port."""
+        self._is_closed.set()
+        if self._follower is not None:
+            self._follower.join()
+        self._follower = None
         if self._listener is not None:
             self._listener.close()
         self._listener = None

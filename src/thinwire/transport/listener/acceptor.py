@@ -24,7 +24,7 @@ class Acceptor:
         limit: the maximum number of open connections; further connections are closed immediately.
 
     Attributes:
-        port: the port on which the acceptor listens.
+        hosts, port: the IP addresses and the port on which the acceptor listens.
 
     Raises:
         OSError: listening on this host and port has failed.
@@ -38,6 +38,7 @@ class Acceptor:
         self._served: dict[socket.socket, threading.Thread] = {}
         self._is_closed = threading.Event()
         self._listening = _listen(host.strip("[]"), port)
+        self.hosts = [str(sock.getsockname()[0]) for sock in self._listening]
         self.port: int = self._listening[0].getsockname()[1]
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._accept, name="thinwire-port", daemon=True)

@@ -97,23 +97,42 @@ class Listener:
             server.start()
             resources.callback(lambda: server.stop(None).wait())
             native.allow_open_files(4 * CONNECTIONS)  # A session has three sockets here.
-            switchboard = Switchboard(key, connect_store, self._traffic)
-            try:
-                acceptor = Acceptor(address.host, address.port, switchboard.serve, CONNECTIONS)
-            except (OSError, UnicodeError) as error:
-                reason = str(getattr(error, "strerror", error)).partition(" (")[0]
-                raise ConfigError(
-                    f"cannot listen on {address.target}: {reason}. Give a free port, and an "
-                    "address of this machine or 0.0.0.0"
-                ) from None
-            resources.callback(acceptor.close)
-            resources.callback(switchboard.close)
-            self.port = acceptor.port
+            self._switchboard = Switchboard(key, connect_store, self._traffic)
+            self._acceptors: list[Acceptor] = []
+            resources.callback(self._close_acceptors)
+            self.port = self.add_address(address)
+            resources.callback(self._switchboard.close)
             self._resources = resources.pop_all()
 
+    @property
+    def hosts(self) -> list[str]:
+        """The IP addresses on which the listener accepts connections."""
+        return [host for acceptor in self._acceptors for host in acceptor.hosts]
+
+    def add_address(self, address: Address) -> int:
+        """Accepts connections at a further address, and returns its port.
+
+        Raises:
+            ConfigError: the address cannot be used.
+        """
+        try:
+            acceptor = Acceptor(address.host, address.port, self._switchboard.serve, CONNECTIONS)
+        except (OSError, UnicodeError) as error:
+            reason = str(getattr(error, "strerror", error)).partition(" (")[0]
+            raise ConfigError(
+                f"cannot listen on {address.target}: {reason}. Give a free port, and an "
+                "address of this machine or 0.0.0.0"
+            ) from None
+        self._acceptors.append(acceptor)
+        return acceptor.port
+
     def close(self) -> None:
-        """Ends all sessions, and releases the port and the folder."""
+        """Ends all sessions, and releases the ports and the folder."""
         self._resources.close()
+
+    def _close_acceptors(self) -> None:
+        for acceptor in self._acceptors:
+            acceptor.close()
 
     def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         headers, now = dict(context.invocation_metadata()), time.monotonic()
