@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
-from tests.integration.cuda.host import CARDS, Host
+from tests.integration.cuda.host import CARDS, Host, torchrun
 from tests.integration.cuda.runs import Run
 
 pytestmark = pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
@@ -38,3 +39,15 @@ def test_a_model_on_the_second_card_opens_no_context_on_the_first(host: Host) ->
         found = json.loads((run.out(machine) / "counts.json").read_text())
         assert found["counts"][40]["encodings"] == BUCKETS
         assert found["contexts"] == [1]
+
+
+@pytest.mark.exhaustive
+def test_a_share_has_its_own_seed_on_the_card_and_restores_the_shared_state(host: Host) -> None:
+    script = Path(__file__).with_name("scripts") / "own_rng.py"
+    host.finish(host.start([*torchrun(1), script, host.folder], *host.cards(1)))
+    found = json.loads((host.folder / "end-0.json").read_text())
+    (first_seed, first_offset), (second_seed, second_offset) = found["inside"]
+    assert len({7, first_seed, second_seed}) == 3
+    assert found["is_hosts_seed"]
+    assert first_offset == second_offset == 0
+    assert found["after"] == [7, 40]

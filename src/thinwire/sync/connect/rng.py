@@ -37,7 +37,18 @@ def set_rng_state(state: RngState, device: torch.device) -> None:
     np.random.set_state(state["numpy"])
     random.setstate(state["python"])
     if device.type != "cpu" and device.type in state:
-        getattr(torch, device.type).set_rng_state(state[device.type], device)
+        _set_device_state(state[device.type], device)
+
+
+def _set_device_state(state: torch.Tensor, device: torch.device) -> None:
+    if device.type != "cuda":
+        getattr(torch, device.type).set_rng_state(state, device)
+        return
+    # Seeding the default generator makes cuDNN rebuild the dropout state of its RNNs, which is
+    # slow. A second generator that shares its state changes the same numbers without that.
+    torch.cuda.init()  # type: ignore[no-untyped-call]
+    index = torch.cuda.current_device() if device.index is None else device.index
+    torch.cuda.default_generators[index].graphsafe_get_state().set_state(state)
 
 
 @contextmanager
@@ -49,8 +60,7 @@ def own_rng(device: torch.device, *name: int) -> Iterator[None]:
     np.random.seed(seed + 1 & 0xFFFFFFFF)  # With torch's seed it would draw the same numbers.
     random.seed(seed)
     if device.type != "cpu":
-        device_state = torch.Generator(device).manual_seed(seed).get_state()
-        getattr(torch, device.type).set_rng_state(device_state, device)
+        _set_device_state(torch.Generator(device).manual_seed(seed).get_state(), device)
     try:
         yield
     finally:
