@@ -202,6 +202,13 @@ PATCHES = {
             "script.libraries.deepspeed.stand_in:_probe_behaviour",
         ),
     ],
+    "the DDP hook or rounds, with subgroups": [
+        Patch(
+            "the length of `distributed_c10d._pg_names`",
+            "keeps thinwire's groups out of the names that torch gives to the script's",
+            "base.private_apis.torch:make_group",
+        ),
+    ],
     "any rounds": [
         Patch(
             "`ProcessGroup`'s sending methods",

@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import contextmanager, nullcontext
+from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
@@ -277,6 +278,16 @@ def first_rank_on_its_own_machine():
     """The other ranks share a second machine."""
     with mock.patch.dict(os.environ, GROUP_RANK=str(min(1, dist.get_rank()))):
         yield
+
+
+@case
+def a_script_can_make_a_group_after_the_hook_has_made_its_own(device) -> None:
+    with first_rank_on_its_own_machine():
+        Job(device).backward(0)
+    ranks = [*range(dist.get_world_size())]
+    group = dist.new_group(ranks, timedelta(seconds=60), use_local_synchronization=True)
+    dist.all_reduce(total := torch.ones(1, device=device), group=group)
+    assert total.item() == len(ranks)
 
 
 def check_nothing_is_lost(job: Job, device: torch.device, steps: int) -> None:

@@ -1026,6 +1026,20 @@ def loading_checkpoint(caller: FrameType) -> tuple[Any, str] | None:
     return names["storage_reader"], str(names["key"])
 
 
+class _GroupNames(dict[Any, str]):
+    """Torch's table of the process groups' names, whose length leaves out thinwire's groups.
+
+    Before 2.14, torch derives the name of a group with `use_local_synchronization`, or from
+    `split_group`, from that length. Ranks with different numbers of groups would never meet.
+    """
+
+    def __len__(self) -> int:
+        return sum(not name.startswith(GROUP_PREFIX) for name in self.values())
+
+
+GROUP_PREFIX = "thinwire-"
+
+
 def make_group(ranks: Sequence[int], name: str, like: Any) -> Any:
     """Returns a new process group that torch knows; only its own ranks call this.
 
@@ -1034,18 +1048,21 @@ def make_group(ranks: Sequence[int], name: str, like: Any) -> Any:
 
     Args:
         ranks: the global ranks of the new group, in group order.
-        name: the group's name, which must be the same on all these ranks.
+        name: follows `GROUP_PREFIX` in the group's name. It must be equal on all these ranks.
         like: the group whose backend and timeout are copied.
     """
     c10d, world, purpose = dist.distributed_c10d, dist.group.WORLD, "make the group of a site"
     make = TORCH.need(c10d, "_new_process_group_helper", purpose)
     numbers = TORCH.need(TORCH.need(c10d, "_world", purpose), "pg_group_ranks", purpose)
     assert world is not None
+    names = TORCH.need(c10d, "_pg_names", purpose)
+    if not isinstance(names, _GroupNames):
+        c10d._pg_names = _GroupNames(names)  # type: ignore[assignment, unused-ignore]
     bound, world.bound_device_id = world.bound_device_id, None
     try:
         group, _ = make(
             len(ranks), ranks.index(dist.get_rank()), list(ranks), dist.get_backend(like),
-            default_store(), name, timeout=timeout_of(like),
+            default_store(), GROUP_PREFIX + name, timeout=timeout_of(like),
         )  # fmt: skip
     finally:
         world.bound_device_id = bound

@@ -227,7 +227,7 @@ def group_of_ranks(
     world = dist.group.WORLD
     assert world is not None
     made, like = _GROUPS.setdefault(world, {}), like or world
-    name = "thinwire-" + sha256(f"{dist.get_backend(like)}{list(ranks)}".encode()).hexdigest()[:16]
+    name = sha256(f"{dist.get_backend(like)}{list(ranks)}".encode()).hexdigest()[:16]
     if name not in made:
         made[name] = make_group(ranks, name, like)
     return made[name]

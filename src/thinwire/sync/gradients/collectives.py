@@ -40,11 +40,15 @@ class _Transfer:
                 self._received, data, received, sent, group, async_op=True
             )
 
-    def wait(self) -> tuple[Tensor, ...]:
-        """Returns the part from each rank, and lets go of the data that has been sent."""
+    def finish(self) -> None:
+        """Waits for the collective, and lets go of the data that has been sent."""
         if self._work is not None:
             self._work.wait()
             self._work = None
+
+    def wait(self) -> tuple[Tensor, ...]:
+        """Returns the part from each rank."""
+        self.finish()
         return torch.split(self._received, self._sizes)
 
 
@@ -63,6 +67,10 @@ class Swap:
         self._bodies = [body] * group.size()
         sizes = [0 if rank == self._rank else len(body) for rank in range(group.size())]
         self._transfer = _Transfer(body, sizes, sizes, group)
+
+    def finish_transfer(self) -> None:
+        """Waits for the collective that is under way, if there is one."""
+        self._transfer.finish()
 
     def wait(self) -> list[Tensor]:
         """Returns for each body of the mean whether it has overflowed, as a bool on the device."""
@@ -109,6 +117,9 @@ class ShardReduction:
             total = self._codec.encode_sum(gradient, step, self._own.owned, addends)
         copies = total.repeat(len(self._shards))
         self._transfer = _Transfer(copies, self._own_bytes, self._shard_bytes, self._group)
+
+    def finish_transfer(self) -> None:
+        self._transfer.finish()
 
     def wait(self) -> list[Tensor]:
         received = self._transfer.wait()

@@ -162,7 +162,8 @@ class GradientHookState:
         self._budget = Budget.of([self._shapes[name] for name in self._reduced], min(1, self._bits))
         self._steps = 0
         self._spikes = SpikeGuard()
-        # These two attributes are set in the first step.
+        # These three attributes are set in the first step.
+        self._takes_turns = False
         self._groups = RankGroups(None, None)
         self._side = SideStream(host.CPU)
         # The state of the current step.
@@ -245,6 +246,8 @@ class GradientHookState:
                 sent.factor = sent.factor * local.size()
             first = dist.get_global_rank(local, 0)
             work = dist.reduce(sent.buffer, first, group=local, async_op=True)
+            if self._takes_turns:
+                work.wait()
             yield
             work.wait()
         elif senders is not None and senders.size() < dist.get_world_size(self._group):
@@ -253,10 +256,17 @@ class GradientHookState:
         for part in sent.parts:
             gradient = part.read(sent.gradients, sent.factor)
             sent.reductions.append(part.send(gradient, bits, self._steps, self._owner_loads))
+        self._end_turn(sent)
         yield
         for part, reduction in zip(sent.parts, sent.reductions, strict=True):
             if isinstance(reduction, ShardReduction):
                 reduction.sum_shard(part.read(sent.gradients, sent.factor), self._steps)
+        self._end_turn(sent)
+
+    def _end_turn(self, sent: _SentBucket) -> None:
+        if self._takes_turns:
+            for reduction in sent.reductions:
+                reduction.finish_transfer()
 
     def _average(self) -> None:
         """Completes all buckets, and writes their means into DDP's buffers."""
@@ -370,6 +380,9 @@ class GradientHookState:
         ranks = [_RankInfo(*numbers) for numbers in torch.stack(gathered).tolist()]
         _check_ranks(ranks)
         self._groups = rank_groups(group, [info.machine for info in ranks], ranks[0].token)
+        # Two NCCL groups that run at once can deadlock. Waiting for one does not block the host.
+        is_nccl = device.type == "cuda" and "nccl" in dist.get_backend(group)
+        self._takes_turns = is_nccl and None not in self._groups
         self._side = SideStream(device)
         if self._groups.local is not None and any(info.tensors for info in ranks):
             self._add_up_residuals(self._groups.local, device)

@@ -68,9 +68,7 @@ def rank_groups(group: dist.ProcessGroup, machine_ids: Sequence[int], token: int
 
         def subgroup(ranks: Sequence[int], name: str) -> dist.ProcessGroup:
             global_ranks = [dist.get_global_rank(group, group_rank) for group_rank in ranks]
-            new_group: dist.ProcessGroup = make_group(
-                global_ranks, f"thinwire-{token:x}-{name}", group
-            )
+            new_group: dist.ProcessGroup = make_group(global_ranks, f"{token:x}-{name}", group)
             return new_group
 
         local = subgroup(neighbours, f"machine-{neighbours[0]}") if len(neighbours) > 1 else None
