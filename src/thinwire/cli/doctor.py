@@ -51,8 +51,8 @@ def doctor(
         bool,
         typer.Option(
             "--gpu",
-            help="Test the GPUs, which takes up to 12 minutes. This writes thinwire-gpu.json and "
-            "thinwire-gpu.md, which you can attach to a bug report.",
+            help="Test the GPUs, and train a small model, which takes up to 17 minutes. Attach "
+            "thinwire-gpu.md to a bug report; thinwire-gpu.json has the same results.",
         ),
     ] = False,
     node_rank: Annotated[
@@ -186,7 +186,7 @@ def examine_gpu(file: Path) -> int:
     page = gpu.write(file, found, gpu.about())
     failed = [each["part"] for each in found if not each["ok"]]
     echo(f"{', '.join(failed)} FAILED" if failed else "all parts are ok")
-    echo(f"details are in {page} and {file}")
+    echo(f"details are in {page}, which is all that a bug report needs, and in {file}")
     return int(bool(failed))
 
 

@@ -29,7 +29,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", [part.name for part in PARTS if part.N == 1])
+@pytest.mark.parametrize("name", [part.name for part in PARTS[:-1] if part.N == 1])
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
     rows: list[dict[str, Any]] = []

@@ -1,8 +1,8 @@
 """`thinwire doctor --gpu` tests kernels, synchronous steps, the DDP hook and rounds on a GPU.
 
 Each part runs in processes of its own. If one fails, hangs or loses the device, only that part
-ends, and the others continue. `make gpu` also runs whole training scripts: see
-`tests/integration/cuda`.
+ends, and the others continue. The last part is a short real training. `make gpu` also runs many
+more training scripts: see `tests/integration/cuda`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from thinwire.cli.output import Bars
 
 LIMIT = 720.0
-"""Seconds for all parts together."""
+"""Seconds for all parts before the last one, which always has its own limit."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +65,12 @@ PARTS = (
     Part("speed", "Speed, compared with a copy and with plain torch", 120, file="speed"),
     Part("long_vectors", "More than 2^31 entries", 90),
     Part("sanitizer", "Under compute-sanitizer", 210),
+    Part(
+        "training",
+        "A real training: two machines, compared with one and a stopwatch",
+        300,
+        file="training",
+    ),
 )
 
 
@@ -78,7 +84,7 @@ def examine(drawn: Bars, device: str = "cuda", small: bool = False) -> list[dict
     """
     began, found = time.monotonic(), []
     for part in PARTS:
-        left = LIMIT - (time.monotonic() - began)
+        left = part.limit if part is PARTS[-1] else LIMIT - (time.monotonic() - began)
         drawn.add(part.name, 0)
         found.append(run(part, {"device": device, "small": small}, min(part.limit, left)))
         drawn.finish(part.name, "ok" if found[-1]["ok"] else f"FAILED: {found[-1]['fault']}")
