@@ -1,4 +1,4 @@
-"""What a GPU without Triton, and Apple's MPS, cost: both compress on the host.
+"""What a GPU without Triton, and Apple's MPS, cost: both run rounds on the host.
 
     python -m bench.without_triton
 
@@ -89,6 +89,7 @@ def copies_table() -> list[str]:
     for name, device in (("Triton", None), ("CUDA without Triton", CUDA), ("MPS", MPS)):
         with impostor(interpreted=False) if device is None else without_kernels(device):
             step = synchronous_step(narrow, far=True)
+            step()  # It leaves on the device what stays there.
             Far.counts.clear()
             step()
             of_step = copies(Far.counts, narrow)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -344,6 +345,19 @@ def test_use_switches_the_table_and_puts_it_back() -> None:
         assert kernels.active() is table
         assert table.name == "reference"
     assert kernels.active().name == "cpu"
+
+
+def test_use_covers_each_thread_that_has_not_chosen_for_itself() -> None:
+    def choose_cpu() -> str:
+        with kernels.use("cpu"):
+            return kernels.active().name
+
+    with ThreadPoolExecutor(1) as thread:  # Like CUDA's backward thread, it inherits no context.
+        with kernels.use("reference"):
+            assert thread.submit(kernels.active).result().name == "reference"
+            assert thread.submit(choose_cpu).result() == "cpu"
+            assert thread.submit(kernels.active).result().name == "reference"
+        assert thread.submit(kernels.active).result().name == "cpu"
 
 
 def test_use_names_the_choices_when_it_refuses() -> None:

@@ -25,13 +25,14 @@ class Mail:
 
 
 class Exchange:
-    def __init__(self, means, bits, owners=()):
+    def __init__(self, means, bits, owners=(), pause=lambda: None):
         self.held = defaultdict(dict)
         self.sent = Counter()
         self.on_link = lambda kind, data: data
         members = range(len(means))
         self.reductions = [
-            Reduction(means[m], bits, Roles(m, members, owners), Mail(self, m)) for m in members
+            Reduction(means[m], bits, Roles(m, members, owners), Mail(self, m), pause)
+            for m in members
         ]
 
     def run(self, infos=None, loss_scales=None):

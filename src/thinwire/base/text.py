@@ -79,6 +79,11 @@ def for_rich(text: object) -> str:
     return escape(one_line(text))
 
 
+def first_sentence(error: BaseException) -> str:
+    """Returns the start of an error's message, without the advice and figures that torch adds."""
+    return str(error).partition("\n")[0].partition(". ")[0]
+
+
 def brief(value: object) -> str:
     """Returns the `repr` of a value, or where that is long, how it begins.
 

@@ -19,7 +19,7 @@ import importlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import torch
@@ -50,7 +50,7 @@ from thinwire.kernels.triton_errors import summary
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
     "PendingUpdate", "active", "device_failure", "index_bytes_bound", "mask_bytes", "packed_bytes",
-    "usable", "use", "words_from",
+    "usable", "usable_for_gradients", "use", "words_from",
 ]  # fmt: skip
 
 NAMES = ("reference", "cpu", "gpu")
@@ -106,7 +106,15 @@ class Kernels:
 
 
 _chosen: ContextVar[str | None] = ContextVar("thinwire_kernels", default=None)
+_open_choices: dict[object, str] = {}
+"""The names of all threads' open `use` blocks. CUDA's backward threads inherit no context."""
 OPERATIONS = tuple(field.name for field in fields(Kernels) if field.name != "name")
+GRADIENT_OPERATIONS = ("encode_gradient", "gather_gradient", "apply_gradients")
+
+
+def _choice() -> str | None:
+    """Returns the name that this thread has chosen, or else the latest that any thread has."""
+    return _chosen.get() or next(reversed(_open_choices.copy().values()), None)
 
 
 @functools.cache
@@ -170,16 +178,32 @@ def device_failure(device: torch.device) -> str:
 
 
 @functools.cache
+def _has_plain_gradients(device: torch.device) -> bool:
+    """Returns whether the plain torch gradient operations give the CPU's bits on a device."""
+    from thinwire.kernels import selfcheck
+
+    plain = _table("reference", host.CPU)
+    return not selfcheck.gradient_fault(plain, lambda tensor: tensor.to(device, copy=True))
+
+
+@functools.cache
+def _with_plain_gradients(table: Kernels) -> Kernels:
+    plain = _table("reference", host.CPU)
+    return replace(table, **{name: getattr(plain, name) for name in GRADIENT_OPERATIONS})
+
+
+@functools.cache
 def _default(device: torch.device) -> str:
     """Returns the fastest table that works for vectors on that device, tried once in a process."""
     if device.type == "cuda":
         failure = device_failure(device)
         if not failure:
             return "gpu"
+        place = "with plain torch" if _has_plain_gradients(device) else "on the host"
         log_warning(
             "slow-kernels",
-            "the kernels for %s do not work, so rounds run on the host: slower, with the same "
-            "results. %s", device, failure,
+            "the kernels for %s do not work, so gradients are compressed %s, and rounds run on the "
+            "host: slower, with the same results. %s", device, place, failure,
         )  # fmt: skip
     if not (reason := _not_compiled()):
         return "cpu"
@@ -196,16 +220,19 @@ def active(device: torch.device = host.CPU) -> Kernels:
 
     That is "gpu" for a CUDA device whose kernels work, and "cpu" for any other, unless `use` has
     chosen a table. Until all of "cpu" is compiled, its operations run in plain torch, while another
-    process compiles: see `thinwire.kernels.meanwhile`.
+    process compiles: see `thinwire.kernels.meanwhile`. On a CUDA device, "cpu" still compresses
+    gradients where they are, with plain torch.
 
     Args:
         device: where the vectors are.
     """
-    chosen = _chosen.get()
-    name = chosen or _default(device)
-    if chosen is None and name == "cpu" and not meanwhile.compiled():
-        return _uncompiled(device)
-    return _table(name, device)
+    if _open_choices and (chosen := _choice()):
+        return _table(chosen, device)
+    name = _default(device)
+    is_compiling = name == "cpu" and not meanwhile.compiled()
+    table = _uncompiled(device) if is_compiling else _table(name, device)
+    is_plain = name != "gpu" and device.type == "cuda" and _has_plain_gradients(device)
+    return _with_plain_gradients(table) if is_plain else table
 
 
 def usable(device: torch.device) -> torch.device:
@@ -217,8 +244,13 @@ def usable(device: torch.device) -> torch.device:
     Args:
         device: where the vectors are.
     """
-    tried = device.type == "cuda" and _chosen.get() is None
+    tried = device.type == "cuda" and _choice() is None
     return host.CPU if tried and active(device).name != "gpu" else device
+
+
+def usable_for_gradients(device: torch.device) -> torch.device:
+    """Like `usable`, for the gradient codec, which needs no Triton to stay on its device."""
+    return device if usable(device) == device or _has_plain_gradients(device) else host.CPU
 
 
 @functools.cache
@@ -237,9 +269,9 @@ def _uncompiled(device: torch.device) -> Kernels:
 def use(name: str) -> Iterator[Kernels]:
     """Makes the library use the named kernels in the body of a `with` statement.
 
-    The choice follows `contextvars`: it holds for this thread and for the tasks it starts, while
-    a thread started inside the body begins with the default again. For vectors on a CUDA device
-    the other two copy them to the host and back, which is slow and meant for comparison.
+    The choice also holds for each other thread that has made none of its own, such as the threads
+    of a backward pass. For vectors on a CUDA device, "reference" and "cpu" copy them to the host
+    and back, which is slow and meant for comparison.
 
     Args:
         name: one of `NAMES`.
@@ -252,7 +284,9 @@ def use(name: str) -> Iterator[Kernels]:
         raise ValueError(f"no kernels named {name!r}: choose from {', '.join(NAMES)}")
     table = _table(name, host.CPU)
     token = _chosen.set(name)
+    _open_choices[block := object()] = name
     try:
         yield table
     finally:
+        del _open_choices[block]
         _chosen.reset(token)

@@ -11,7 +11,7 @@ trials follow, with all that the default's rounds use for groups of other length
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.flat import starts_of
 from thinwire.errors import ConfigError
+from thinwire.kernels import gradient_format as form
 from thinwire.kernels import reference
 from thinwire.kernels.conventions import CHUNK, HELD, PARAM_DTYPES, Entries, PendingUpdate
 from thinwire.kernels.gradient_format import BLOCK, FLOAT_BITS, Sections, sections_of
@@ -204,7 +205,11 @@ def variants() -> Iterator[tuple[str, Trial]]:
     packed = reference.pack(codes, 2)
     yield "pack of 2 bits", lambda table, to: table.pack(to(codes), 2)
     yield "unpack of 2 bits", lambda table, to: table.unpack(to(packed), len(codes), 2)
-    for bits in (16, 8, 3, 2):
+    yield from _gradient_variants((16, 8, 3, 2))
+
+
+def _gradient_variants(widths: Sequence[int]) -> Iterator[tuple[str, Trial]]:
+    for bits in widths:
         for operation, trial in _gradient_trials(vector(), bits, reference).items():
             yield f"{operation} of {bits} bits", trial
 
@@ -239,10 +244,23 @@ def fault(
         starts: its groups.
         defined: the table that gives the correct results.
     """
+
+    def all_trials() -> Iterator[tuple[str, Trial]]:
+        yield from trials(v, starts, defined).items()
+        yield from variants() if v is None else ()
+
+    return _first_fault(all_trials(), table, to, defined)
+
+
+def gradient_fault(table: Any, to: Send) -> str:
+    """Like `fault`, for only the gradient codec's operations, at every width."""
+    return _first_fault(_gradient_variants(form.BITS), table, to, reference)
+
+
+def _first_fault(named: Iterable[tuple[str, Trial]], table: Any, to: Send, defined: Any) -> str:
     operation = "Triton"
     try:
-        more = variants() if v is None else ()
-        for operation, trial in (*trials(v, starts, defined).items(), *more):
+        for operation, trial in named:
             if _bits(trial(table, to)) != _bits(trial(defined, Tensor.clone)):
                 return f"{operation} is not bit-identical to the CPU, {triton_version()}"
     except Exception as error:  # Whatever a compiler, a driver or a full disk may raise.

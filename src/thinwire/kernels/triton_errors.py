@@ -21,7 +21,10 @@ def summary(error: BaseException) -> str:
 
 def triton_version() -> str:
     """Returns "with Triton X" for an error's text, and a hint if that version is too old."""
-    version = import_module("triton").__version__
+    try:
+        version = import_module("triton").__version__
+    except ImportError:
+        return "without Triton"
     if tuple(map(int, version.split(".")[:2])) >= (3, 6):
         return f"with Triton {version}"
     return f"with Triton {version}: 3.6, which comes with torch 2.11, is the first that does not"

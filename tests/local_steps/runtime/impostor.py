@@ -21,6 +21,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import Any
 from weakref import finalize
 
@@ -40,6 +41,8 @@ from thinwire.base import host, streams
 from thinwire.kernels import cpu, fallback
 from thinwire.kernels.gpu import index, pending, support
 from thinwire.local_steps.simulate import lockstep
+from thinwire.sync.gradients import codec
+from thinwire.sync.gradients.placement import low_rank_failure
 
 CUDA = torch.device("cuda", 0)
 MPS = torch.device("mps", 0)
@@ -121,7 +124,7 @@ class Far(torch.Tensor):
                 target.copy_(source)
             return None
         if name == "copy_" and not isinstance(args[0], Far):
-            return args[0].copy_(bring(args[1]))
+            return args[0].copy_(bring(args[1], waits=not any(args[2:])))
         if name == "copy_" and not isinstance(args[1], Far):
             count_copy(args[1], blocking=True)
         if kwargs.get("device") is not None:
@@ -169,9 +172,9 @@ WAITS += ("masked_select",)
 """What torch answers with a number or a length that the host must know."""
 
 
-def bring(far: Far) -> torch.Tensor:
-    if Far.card:
-        used("a copy to the host", far)
+def bring(far: Far, waits: bool = True) -> torch.Tensor:
+    used("a copy to the host", far)
+    if Far.card and waits:
         Far.card.current_stream().synchronize()
     Far.left.append(tuple(far.shape))
     Far.counts.update(waits=1, to_host=far.near.nbytes)
@@ -202,12 +205,15 @@ class Impostor(TorchFunctionMode):
                 return Far(args[0].clone())
             if device is not None and isinstance(args[0], Far):
                 if device.type == "cpu":
-                    return bring(args[0])
+                    return bring(args[0], waits=not kwargs.get("non_blocking"))
                 used("a copy", args[0] if kwargs.get("copy") else ())
                 return Far(args[0].near.clone()) if kwargs.get("copy") else args[0]
         elif func is torch.Tensor.__setitem__ and isinstance(args[0], Far):
             if isinstance(args[1], slice) and isinstance(args[2], int | float):
                 return args[0][args[1]].fill_(args[2])  # Torch would make a "meta" number of it.
+        elif func in (torch.where, torch.Tensor.where) and isinstance(args[0], Far):
+            dtype = next(x.dtype for x in args if isinstance(x, Far) and x.dtype != torch.bool)
+            args = [x if torch.is_tensor(x) else torch.tensor(x, dtype=dtype) for x in args]
         elif func is torch.Tensor.tolist and isinstance(args[0], Far):
             return bring(args[0]).tolist()  # Torch refuses it for a subclass.
         elif kwargs.get("device") == Far.place:
@@ -231,6 +237,12 @@ failure = functools.cache(kernels.device_failure.__wrapped__)
 """What fails of the kernels on the impostor, tried once for all tests of a process."""
 
 
+def draw_on_the_host(patch: pytest.MonkeyPatch) -> None:
+    """Lets the low-rank codec make its generator, which torch without CUDA refuses."""
+    draws = SimpleNamespace(**{**vars(torch), "Generator": lambda device: torch.Generator()})
+    patch.setattr(codec, "torch", draws)
+
+
 @contextmanager
 def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[tuple[int, ...]]]:
     """Puts the impostor in place; what leaves it is added to the list, by shape.
@@ -249,6 +261,7 @@ def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[
         patch.setattr(pending, "address_of", lambda tensor: near(tensor).data_ptr())
         # What was found of a device that is not there holds for no impostor, nor the other way.
         is_checked = interpreted and selfcheck
+        draw_on_the_host(patch)
         patch.setattr(kernels, "device_failure", failure if is_checked else lambda device: "")
         kernels._default.cache_clear()
         if not interpreted:
@@ -261,9 +274,10 @@ def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[
 @contextmanager
 def without_kernels(device: torch.device) -> Iterator[None]:
     """Puts the impostor in place as `MPS`, or as `CUDA` in a Python that has no Triton."""
-    caches = kernels._default, kernels._table, kernels.device_failure
+    caches = kernels._default, kernels._table, kernels.device_failure, low_rank_failure
     with pytest.MonkeyPatch.context() as patch, Impostor():
         patch.setattr(Far, "place", device)
+        draw_on_the_host(patch)
         patch.setitem(sys.modules, "triton", None)
         for name in [name for name in sys.modules if name.startswith("thinwire.kernels.gpu")]:
             patch.delitem(sys.modules, name)

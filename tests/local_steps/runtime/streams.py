@@ -7,7 +7,7 @@ next one. An event passes a clock on to one stream, and a wait of the host to al
 from __future__ import annotations
 
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -28,6 +28,9 @@ class Stream:
     def wait_event(self, event: Event) -> None:
         self.clock = self.clock | event.clock
 
+    def wait_stream(self, other: Stream) -> None:
+        self.clock = self.clock | other.clock
+
     def synchronize(self) -> None:
         if not getattr(self.card.thread, "unseen", False):
             self.waits += 1
@@ -40,6 +43,7 @@ class Event:
 
     def record(self, stream: Stream) -> None:
         self.clock, self.ms = stream.clock.copy(), self.card.ms
+        self.card.events.append(self)
 
     def query(self) -> bool:
         return self.clock <= self.card.done
@@ -77,6 +81,7 @@ class Card:
         self.place, self._mode, self.thread = device, mode, threading.local()
         self.done, self.ms, self.races, self._lock = Counter(), 0.0, [], threading.RLock()
         self.streams, self._memory = [Stream(self)], {}
+        self.events: deque[Event] = deque()
 
     def is_initialized(self) -> bool:
         return True
@@ -113,10 +118,13 @@ class Card:
 
     @contextmanager
     def stream(self, stream: Any) -> Iterator[None]:
+        outer = self.current_stream()
         self.thread.stream = stream
-        with self._mode():  # A mode of torch holds for one thread only.
-            yield
-        del self.thread.stream
+        try:
+            with self._mode():  # A mode of torch holds for one thread only.
+                yield
+        finally:
+            self.thread.stream = outer
 
     def constant(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         key = device, self.current_stream()
@@ -128,6 +136,13 @@ class Card:
         self.thread.unseen = True
         yield
         self.thread.unseen = False
+
+    def reach_next_event(self) -> None:
+        """Finishes the work before the oldest event that is still ahead, and no other work."""
+        while self.events and self.events[0].query():
+            self.events.popleft()
+        if self.events:
+            self.finish(self.events[0].clock)
 
     def finish(self, clock: Counter) -> None:
         with self._lock:

@@ -1,4 +1,7 @@
-"""A GPU without Triton, and Apple's MPS, give the bits of a CPU by working on the host."""
+"""A GPU without Triton, and Apple's MPS, give the bits of a CPU by working on the host.
+
+Only gradients stay on such a GPU; see tests/integration/devices.
+"""
 
 from __future__ import annotations
 
@@ -59,14 +62,17 @@ def mean_gradients(far: bool) -> list[torch.Tensor]:
 
 
 @BOTH
-def test_a_synchronous_step_copies_only_the_gradient_each_way(device, caplog) -> None:
+def test_a_synchronous_step_on_the_host_copies_only_the_gradient_each_way(
+    device, caplog, monkeypatch
+) -> None:
+    monkeypatch.setattr("thinwire.kernels._has_plain_gradients", lambda device: False)
     with without_kernels(device):
         found = mean_gradients(far=True)
         size = sum(each.nbytes for each in found)
         assert (Far.counts["to_host"], Far.counts["to_device"]) == (size, size)
         checksum = checksum_of_tensors(map(near, found))
     assert checksum == checksum_of_tensors(mean_gradients(far=False))
-    assert ("need Triton" in caplog.text) == (device == CUDA)
+    assert ("gradients are compressed on the host" in caplog.text) == (device == CUDA)
 
 
 @pytest.mark.parametrize(

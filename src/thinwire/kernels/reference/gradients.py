@@ -17,13 +17,18 @@ At 4 bits or fewer, the scale is then fitted to the levels. A least-squares scal
 orthogonal to the decoded block, and an unbiased one makes it orthogonal to u.
 
 Every reduction is a maximum or a sum of integers, so its order changes no bit.
+
+These functions also compress gradients on a GPU that has no Triton. So they work on the tensors'
+device, never wait for it, and handle the tiles of many tensors with the same operations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby
+from itertools import pairwise
+from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -38,14 +43,18 @@ from thinwire.kernels.gradient_tiles import (
     START,
     STRIDE,
     TENSOR,
+    Factor,
     MeanScaling,
     PendingGradient,
     Tiling,
     check_arguments,
+    device_of,
 )
 
 TILES_AT_ONCE = 32
 """The number of tiles that are worked on at a time, so that temporaries stay small."""
+DEVICE_TILES_AT_ONCE = 512
+"""The same on a GPU, where a smaller operation would take less time than its launch."""
 
 
 def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = True) -> Tensor:
@@ -54,9 +63,10 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
     A block with an element that is not finite, or too large, gets the scale `OVERFLOW`.
     """
     check_arguments(pending, bits)
-    body = host.empty(form.body_bytes(BLOCK * pending.tiling.blocks, bits), torch.uint8)
+    size = form.body_bytes(BLOCK * pending.tiling.blocks, bits)
+    body = host.empty(size, torch.uint8, device_of(pending))
     all_codes, all_scales = form.sections_of(body, bits)
-    for tiles in _tiles(pending.tiling):
+    for tiles in _tiles(pending):
         fresh = _fresh(pending, tiles, bits)
         u = _flushed(fresh + tiles.read(pending.residuals)).where(fresh != 0, 0)
         is_finite = _magnitudes(u).amax(1, keepdim=True) < form.HUGE
@@ -80,8 +90,9 @@ def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
     Both are float32 vectors. The addends, if any, have `FLOAT_BITS`.
     """
     check_arguments(pending, form.FLOAT_BITS)
-    u, peaks = host.empty(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
-    for tiles in _tiles(pending.tiling):
+    blocks, device = pending.tiling.blocks, device_of(pending)
+    u, peaks = host.empty(BLOCK * blocks, device=device), host.empty(blocks, device=device)
+    for tiles in _tiles(pending):
         fresh = _fresh(pending, tiles, form.FLOAT_BITS)
         tiles.rows(u).copy_(_flushed(fresh + tiles.read(pending.residuals)))
         tiles.rows(peaks).copy_(_magnitudes(fresh).amax(1, keepdim=True).view(torch.float32))
@@ -108,72 +119,118 @@ def apply_gradients(
         scaling: turns their sum into the gradients.
     """
     check_arguments(pending, bits, bodies if sent is None else [sent, *bodies], scaling.skip)
-    for tiles in _tiles(pending.tiling):
-        if pending.gradients[tiles.tensor] is None:
-            continue
-        total = torch.zeros(tiles.count, BLOCK, dtype=torch.float32, device=host.CPU)
-        if scaling.skip is None or not scaling.skip[tiles.tensor]:
-            for body in bodies:
-                total += _decode(body, tiles, bits)
-            if sent is not None:
-                u = _fresh(pending, tiles, bits) + tiles.read(pending.residuals)
-                tiles.write(pending.residuals, _flushed(u - _decode(sent, tiles, bits)))
+    pairs = zip(pending.gradients, pending.residuals, strict=True)
+    residuals = [None if gradient is None else residual for gradient, residual in pairs]
+    for tiles in _tiles(pending):
+        total = torch.zeros_like(tiles.inside, dtype=torch.float32)
+        for body in bodies:
+            total += _decode(body, tiles, bits)
+        is_skipped = None if scaling.skip is None else scaling.skip.take(tiles.tensor)
+        if is_skipped is not None:
+            total.masked_fill_(is_skipped, 0)
+        if sent is not None:
+            old = tiles.read(pending.residuals)
+            new = _flushed(_fresh(pending, tiles, bits) + old - _decode(sent, tiles, bits))
+            tiles.write(residuals, new if is_skipped is None else old.where(is_skipped, new))
         mean = _flushed(total * host.float_(scaling.factor))
-        tiles.write(pending.gradients, mean * host.float_(float(scaling.loss_scale)))
+        tiles.write(pending.gradients, mean * _as_tensor(scaling.loss_scale))
+
+
+class _Run(NamedTuple):
+    """Consecutive blocks of a body that belong to one tensor.
+
+    Args:
+        tensor: that tensor's index.
+        rows: the blocks' rows in their `_Tiles`.
+        padding: the number of elements that the last block of the tensor lacks, if it is here.
+    """
+
+    tensor: int
+    rows: slice
+    padding: int
 
 
 class _Tiles:
-    """Consecutive tiles of one tensor, as a matrix with a row for each of their blocks.
+    """Some consecutive tiles, as a matrix with a row for each of their blocks.
 
     Attributes:
         tile: (count,) the index of each block's tile among these tiles.
+        tensor, shift: (count, 1) that tile's TENSOR and SHIFT.
         first: (count, 1) the row of the first block of that tile.
-        shift: (count, 1) that tile's SHIFT.
+        place: (count, 1) the index of each block in its tile.
+        inside: (count, BLOCK) whether an element lies before the end of its tensor.
     """
 
-    def __init__(self, tiling: Tiling, table: Tensor) -> None:
-        self.tensor = int(table[0, TENSOR])
-        self.tile = torch.repeat_interleave(table[:, BLOCKS])
-        self.count = len(self.tile)
-        self._begin = int(table[0, FIRST])
+    def __init__(self, tiling: Tiling, span: slice, device: torch.device) -> None:
+        on_host = tiling.table[span].numpy()
+        self.count = int(on_host[:, BLOCKS].sum())
+        self._begin = int(on_host[0, FIRST])
         self._body_blocks = tiling.blocks
-        of_block = table[self.tile]
+        self._runs = _runs_of(on_host, tiling.lengths)
+        table = host.constant(tiling.table, device)[span]
+        self.tile = torch.repeat_interleave(table[:, BLOCKS], output_size=self.count)
+        of_block = table.index_select(0, self.tile)
+        self.tensor = of_block[:, TENSOR, None]
         self.first = of_block[:, FIRST, None] - self._begin
         self.shift = of_block[:, SHIFT, None]
-        self.place = _arange(self.count)[:, None] - self.first
-        elements = of_block[:, START, None] + self.place * of_block[:, STRIDE, None]
-        self._elements = elements + _arange(BLOCK)
-        self.inside = self._elements < tiling.lengths[self.tensor]
+        self.place = torch.arange(self.count, device=device)[:, None] - self.first
+        self.lanes = torch.arange(BLOCK, device=device)
+        starts = of_block[:, START, None] + self.place * of_block[:, STRIDE, None]
+        self._blocks = starts.ravel() // BLOCK
+        lengths = host.made_of(tiling.table, "lengths", lambda: host.ints(tiling.lengths))
+        self.inside = self.lanes < host.constant(lengths, device).take(self.tensor) - starts
 
     def read(self, tensors: Sequence[Tensor | None]) -> Tensor:
-        """Returns the blocks of one of these tensors, as float32."""
-        tensor = tensors[self.tensor]
-        if tensor is None:
-            return torch.zeros_like(self._elements, dtype=torch.float32)
-        return tensor.detach().take(self._elements * self.inside).float().where(self.inside, 0)
+        """Returns the blocks of these tensors, as float32."""
+        blocks = torch.zeros_like(self.inside, dtype=torch.float32)
+        for run in self._runs:
+            if (tensor := tensors[run.tensor]) is not None:
+                rows = _as_blocks(tensor, run.padding).index_select(0, self._blocks[run.rows])
+                blocks[run.rows].copy_(rows)
+        return blocks
 
     def write(self, tensors: Sequence[Tensor | None], blocks: Tensor) -> None:
-        """Rounds the blocks to the dtype of one of these tensors, and writes them there."""
-        if (tensor := tensors[self.tensor]) is not None:
-            values = blocks[self.inside].to(tensor.dtype)
-            tensor.detach().view(-1)[self._elements[self.inside]] = values
+        """Rounds the blocks to the dtypes of these tensors, and writes them there."""
+        for run in self._runs:
+            if (tensor := tensors[run.tensor]) is not None:
+                target = _as_blocks(tensor, run.padding)
+                target.index_copy_(0, self._blocks[run.rows], blocks[run.rows].to(tensor.dtype))
+                if run.padding:
+                    tensor.detach().view(-1).copy_(target.view(-1)[: -run.padding])
 
     def rows(self, section: Tensor) -> Tensor:
         """Returns a view of the blocks in a section of a body."""
         return section.view(self._body_blocks, -1)[self._begin : self._begin + self.count]
 
 
-def _tiles(tiling: Tiling) -> Iterator[_Tiles]:
-    counts = [len([*run]) for _, run in groupby(tiling.table[:, TENSOR].tolist())]
-    for of_tensor in torch.split(tiling.table, counts):
-        for table in torch.split(of_tensor, TILES_AT_ONCE):
-            yield _Tiles(tiling, table)
+def _runs_of(table: np.ndarray, lengths: Sequence[int]) -> list[_Run]:
+    cuts = [0, *np.flatnonzero(np.diff(table[:, TENSOR])) + 1, len(table)]
+    firsts = np.append(0, table[:, BLOCKS].cumsum()).tolist()
+    ends = table[:, START] + (table[:, BLOCKS] - 1) * table[:, STRIDE] + BLOCK
+    runs = []
+    for low, high in pairwise(cuts):
+        tensor = int(table[low, TENSOR])
+        padding = max(0, int(ends[low:high].max()) - lengths[tensor])
+        runs.append(_Run(tensor, slice(firsts[low], firsts[high]), padding))
+    return runs
+
+
+def _as_blocks(tensor: Tensor, padding: int) -> Tensor:
+    """Returns a view of a tensor's whole blocks; with `padding`, a copy of all its blocks."""
+    flat = tensor.detach().view(-1)
+    flat = torch.constant_pad_nd(flat, (0, padding)) if padding else flat
+    return flat[: len(flat) // BLOCK * BLOCK].view(-1, BLOCK)
+
+
+def _tiles(pending: PendingGradient) -> Iterator[_Tiles]:
+    device = device_of(pending)
+    at_once = TILES_AT_ONCE if device.type == "cpu" else DEVICE_TILES_AT_ONCE
+    for first in range(0, len(pending.tiling.table), at_once):
+        yield _Tiles(pending.tiling, slice(first, first + at_once), device)
 
 
 def _fresh(pending: PendingGradient, tiles: _Tiles, bits: int) -> Tensor:
-    fresh = (tiles.read(pending.gradients) * host.float_(float(pending.factor))).where(
-        tiles.inside, 0
-    )
+    fresh = (tiles.read(pending.gradients) * _as_tensor(pending.factor)).where(tiles.inside, 0)
     for addend in pending.addends:
         fresh += _decode(addend, tiles, bits)
     return _flushed(fresh)
@@ -189,7 +246,7 @@ def _weight_codes(u: Tensor, tiles: _Tiles) -> Tensor:
     unit = (unit + form.SUM_OCTAVES * form.OCTAVE).view(torch.float32)
     whole = (u.abs() * unit).int()
     relative = whole.float() * (whole.sum(1, keepdim=True) + 1).float().reciprocal()
-    peaks = torch.zeros(4 * tiles.count, dtype=torch.int32, device=host.CPU)
+    peaks = magnitudes.new_zeros(4 * tiles.count)
     peaks.scatter_reduce_(0, _code_indices(tiles).ravel(), _magnitudes(relative).ravel(), "amax")
     peaks = peaks.view(-1, 4)
     tops = torch.zeros_like(peaks[:, 0]).scatter_reduce_(0, tiles.tile, peaks.amax(1), "amax")
@@ -207,7 +264,7 @@ def _code(top: Tensor, peaks: Tensor) -> Tensor:
 def _code_indices(tiles: _Tiles) -> Tensor:
     """Returns (blocks, BLOCK): the index of each element's weight code among all blocks' codes."""
     carrier = tiles.first + tiles.place * (tiles.shift == QUARTER_SHIFT)
-    return 4 * carrier + (_arange(BLOCK) >> tiles.shift)
+    return 4 * carrier + (tiles.lanes >> tiles.shift)
 
 
 def _weights(weight_codes: Tensor, tiles: _Tiles) -> Tensor:
@@ -270,8 +327,8 @@ def _flushed(x: Tensor) -> Tensor:
     return torch.where(_magnitudes(x) < form.TINY, 0, x)
 
 
-def _arange(n: int) -> Tensor:
-    return torch.arange(n, device=host.CPU)
+def _as_tensor(factor: Factor) -> Tensor:
+    return factor if isinstance(factor, Tensor) else host.float_(factor)
 
 
 def _pack(codes: Tensor, bits: int) -> Tensor:

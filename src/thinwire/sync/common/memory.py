@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire import kernels
 from thinwire.base.flat import common_device
 from thinwire.base.log import LOG
 from thinwire.base.streams import empty_cache, has_streams, memory_of
 from thinwire.base.units import format_size
 from thinwire.local_steps.worker.devices import GpuBudget, bytes_on_cards
 from thinwire.sync.gradients.partition import MAX_BUCKET, split_into_buckets
+from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.scales import needs_unbiased_scale
 from thinwire.sync.reducer.mean import GradientMean
 
@@ -31,7 +31,7 @@ FIRST_STEP_COPIES = 3
 def compile_kernels(params: Sequence[Tensor], outer_on: object) -> None:
     """Compiles the GPU kernels early, while no other machine is waiting for this machine."""
     if outer_on != "cpu":
-        kernels.usable(common_device(params[:1]))
+        codec_device(common_device(params[:1]))
 
 
 def needed_bytes(sizes: Sequence[int]) -> int:

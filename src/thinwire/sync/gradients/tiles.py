@@ -14,6 +14,8 @@ from torch.linalg import cholesky_ex, solve_triangular, vector_norm
 
 from thinwire.base import host
 from thinwire.base.private_apis.torch import cpu_has_bfloat16
+from thinwire.base.text import first_sentence
+from thinwire.base.warning import warn_once
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.kernels.polar import round_for_exact_products
 from thinwire.sync.gradients.layout import Stack
@@ -229,5 +231,17 @@ def _orthonormal(vectors: Tensor) -> Tensor:
     vectors.div_(_largest(vectors))
     gram = torch.bmm(vectors, vectors.mT)
     gram.diagonal(dim1=1, dim2=2).mul_(1 + RIDGE).add_(RIDGE)
-    basis: Tensor = solve_triangular(cholesky_ex(gram).L, vectors, upper=False)
+    try:
+        basis: Tensor = solve_triangular(cholesky_ex(gram).L, vectors, upper=False)
+    except RuntimeError as error:
+        # cuSOLVER starts in each new thread, with memory that torch's cache may have taken by then.
+        if gram.is_cpu:
+            raise
+        warn_once(
+            "slow-kernels",
+            f"a Cholesky factorization fails on {gram.device}, so the host computes it, which is "
+            f"slower: {first_sentence(error)}",
+        )
+        near = solve_triangular(cholesky_ex(host.to_cpu(gram)).L, host.to_cpu(vectors), upper=False)
+        basis = host.to_device(near, vectors.device)
     return basis

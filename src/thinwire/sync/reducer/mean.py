@@ -16,7 +16,6 @@ import torch
 from isal.isal_zlib import crc32
 from torch import Tensor, nn
 
-from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
@@ -40,6 +39,7 @@ from thinwire.sync.gradients.codec import (
 )
 from thinwire.sync.gradients.layout import Budget, shapes_of
 from thinwire.sync.gradients.partition import MAX_BUCKET, MIN_BUCKET, assign_shards, partition
+from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
 from thinwire.sync.reducer.bodies import Body, DeviceBody
@@ -87,7 +87,7 @@ class GradientMean:
         self.shapes = shapes_of(params, modules)
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)])).encode())
         # Where a device has no kernels, only the gradient should travel, and not the residual.
-        self._device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
+        self._device = host.CPU if on_host else codec_device(common_device(params[:1]))
         self.residuals = new_residuals([p.numel() for p in params], self._device)
         parts = partition(self.shapes, least, most)
         self._buckets = [Bucket(pieces, self.residuals, is_unbiased) for _, pieces in parts]
