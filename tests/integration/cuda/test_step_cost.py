@@ -12,14 +12,15 @@ from tests.integration.cuda.runs import Run
 
 pytestmark = pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
 BUCKETS = 6
+OPTIONS = ("--sync", "gradients", "--speed", "1", "--min-bits", "2")
+"""A run may try a low-rank width in any step, and would then encode a bucket in two parts."""
 
 
 @pytest.mark.in_ci("mixed-2")
 @pytest.mark.parametrize(("kind", "most"), [("plain", 1), ("mixed", 2)])
 def test_a_steady_step_has_few_synchronizations(host: Host, kind: str, most: int) -> None:
     """The mixed kind has a loss scale and BatchNorm."""
-    options = ("--sync", "gradients", "--speed", "1")
-    run = Run(host, "listen", (1, 1), ["counted.py", kind], options)
+    run = Run(host, "listen", (1, 1), ["counted.py", kind], OPTIONS)
     host.finish(*run.start_all())
     first, second = (json.loads((run.out(m) / "counts.json").read_text()) for m in range(2))
     assert first["model"] == second["model"]
@@ -31,8 +32,7 @@ def test_a_steady_step_has_few_synchronizations(host: Host, kind: str, most: int
 
 
 def test_a_model_on_the_second_card_opens_no_context_on_the_first(host: Host) -> None:
-    options = ("--sync", "gradients", "--speed", "1")
-    run = Run(host, "listen", (1, 1), ["counted.py", "second card"], options)
+    run = Run(host, "listen", (1, 1), ["counted.py", "second card"], OPTIONS)
     run.cards = host.cards(2, 2)
     host.finish(*run.start_all())
     for machine in range(2):
