@@ -1,8 +1,11 @@
 """Alone, a loop with `connect` is the plain loop, and its mistakes are named."""
 
 import random
+import re
+import socket
 import time
 from itertools import islice
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -293,3 +296,42 @@ def test_the_compiler_does_not_trace_an_exchange(monkeypatch) -> None:
         optimizer.zero_grad()
     assert run.step == 3
     assert not any(is_traced)
+
+
+@pytest.mark.slow
+def test_the_compiler_traces_none_of_a_runs_loops(tmp_path) -> None:
+    model, optimizer = training()
+    traced_files = set()
+
+    @torch.compiler.disable
+    def update() -> None:
+        run.all_reduce()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    def loss_of(x):
+        return model(x).sum()
+
+    def backend(graph, inputs):
+        for node in graph.graph.nodes:
+            traced_files.update(re.findall(r'File "(.*?)"', node.stack_trace or ""))
+        return graph
+
+    @torch.compile(backend=backend)
+    def train(batches):
+        for _ in run.steps(2):
+            for x in run.split(batches):
+                loss_of(x).backward()
+            update()
+        for _ in run.epochs(1):
+            for x in run.batches(batches):
+                loss_of(x).backward()
+                update()
+
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    with tw.connect(model, optimizer, listen=address, folder=tmp_path / "run") as run:
+        train(torch.randn(3, 4, 4))
+    assert run.step == 5
+    assert traced_files
+    assert [file for file in traced_files if Path(tw.__file__).parent in Path(file).parents] == []

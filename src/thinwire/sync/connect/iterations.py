@@ -46,6 +46,24 @@ OPEN_ACCUMULATION = (
 )
 
 
+@never_compiled
+def _next(items: Iterator[T]) -> T:
+    return next(items)
+
+
+def never_traced(items: Iterator[T]) -> Iterator[T]:
+    """Yields the items of a generator, whose code `torch.compile` skips.
+
+    `never_compiled` covers only the call that creates a generator, and not its later resumptions.
+    """
+    while True:
+        try:
+            item = _next(items)
+        except StopIteration:
+            return
+        yield item
+
+
 class LoopIterator(Generic[T]):
     """An iterator with a length, for a progress bar.
 
@@ -66,11 +84,12 @@ class LoopIterator(Generic[T]):
         self._length = length
         self._iterations = iterations
 
+    @never_compiled
     def __iter__(self) -> Iterator[T]:
         # A script may return to an iterator, as with `islice`, but a progress bar does not.
         is_in_bar = bool(sys._getframe(1).f_code.co_flags & inspect.CO_GENERATOR)
         # With `yield from`, leaving one `for` statement would end the generator for the next.
-        for item in self._items:
+        for item in never_traced(self._items):
             iteration = self._iterations.current if self._iterations else None
             try:
                 yield item
@@ -80,7 +99,7 @@ class LoopIterator(Generic[T]):
                 raise
 
     def __next__(self) -> T:
-        return next(self._items)
+        return _next(self._items)
 
     def __len__(self) -> int:
         return self._length()
@@ -88,6 +107,7 @@ class LoopIterator(Generic[T]):
     def __bool__(self) -> bool:
         return True
 
+    @never_compiled
     def close(self) -> None:
         """Ends the loop, as a generator's `close` does."""
         self._items.close()
@@ -280,6 +300,7 @@ class Iterations:
         if not (self._loops.is_in_epoch or self._loops.was_stopped):
             self.is_interrupted = False
 
+    @never_compiled
     def leave(self, iteration: Iteration | None, is_final: bool) -> None:
         """Runs when the program leaves a loop in this pass; `is_final` if it cannot return.
 

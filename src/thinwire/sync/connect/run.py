@@ -37,7 +37,7 @@ from thinwire.sync.common.options import MachineOptions, check_command, restrict
 from thinwire.sync.common.wrappers import unwrapped
 from thinwire.sync.connect.accumulation import Share
 from thinwire.sync.connect.axes import CHECKED_BATCHES, BatchLayout, Dim, check_dim, select
-from thinwire.sync.connect.iterations import Iteration, Iterations, LoopIterator
+from thinwire.sync.connect.iterations import Iteration, Iterations, LoopIterator, never_traced
 from thinwire.sync.connect.loops import Loops
 from thinwire.sync.connect.metrics import CountWatch, Metrics, parse_metrics, parse_number
 from thinwire.sync.connect.replica import LoopReplica
@@ -202,6 +202,7 @@ class Run:
         """Whether `thinwire stop`, or the end of the run on other machines, has ended the loop."""
         return self._loops.was_stopped
 
+    @never_compiled
     def steps(self, start: int, stop: int | None = None) -> LoopIterator[int]:
         """Yields step numbers like `range`. A machine that joins later begins at the run's step.
 
@@ -213,6 +214,7 @@ class Run:
         loop = self._iterations.loop(items, may_pass=False)
         return LoopIterator(loop, numbers.__len__, self._iterations)
 
+    @never_compiled
     def epochs(self, count: int, stop: int | None = None) -> LoopIterator[int]:
         """Yields epoch numbers like `range`, so `epochs(1, 4)` yields 1, 2 and 3.
 
@@ -222,6 +224,7 @@ class Run:
         numbers = range(count) if stop is None else range(count, stop)
         return LoopIterator(self._iterations.epochs(numbers.start, numbers.stop), numbers.__len__)
 
+    @never_compiled
     def batches(self, loader: Iterable[T], dim: Dim | None = None) -> LoopIterator[T]:
         """Yields this machine's share of each batch. It replaces `steps` and `split`.
 
@@ -242,6 +245,7 @@ class Run:
         shares = self._shares_of_batches(loader, layout)
         return LoopIterator(shares, lambda: len(cast(Sized, loader)), self._iterations)
 
+    @never_compiled
     def share(self, samples: int) -> int:
         """Returns the number of samples that `batches` now gives this machine from `samples`.
 
@@ -256,6 +260,7 @@ class Run:
         is_in_pass = current is not None and not current.is_left
         return self._session.share_of(self._sample_cut(samples), is_in_pass)
 
+    @never_compiled
     def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Yields this machine's share of a step's micro-batches, which is at least one.
 
@@ -265,6 +270,9 @@ class Run:
             micro_batches: all micro-batches of the step, the same on all machines. They can be any
                 objects, such as indices from which the loop loads its data.
         """
+        return never_traced(self._split(micro_batches))
+
+    def _split(self, micro_batches: Iterable[T]) -> Iterator[T]:
         step = self._iterations.current_for("run.split()")
         if step.share is not None and not (step.share.adds_up and step.reduced):
             raise ConfigError(
@@ -402,6 +410,7 @@ class Run:
             )
         return [unpacked(packed_result) for packed_result in results]
 
+    @never_compiled
     def close(self) -> None:
         """Stores the trained model, and leaves the run. A listener waits for the other machines."""
         self._close(None)
@@ -409,6 +418,7 @@ class Run:
     def __enter__(self) -> Run:
         return self
 
+    @never_compiled
     def __exit__(
         self, kind: type | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
