@@ -33,8 +33,7 @@ from thinwire.local_steps.store_rounds import chunks, large, reader
 from thinwire.local_steps.store_rounds.cache import DiskCache
 from thinwire.local_steps.store_rounds.metadata import metadata_in
 from thinwire.local_steps.worker.model_files import Exported
-from thinwire.sync.costs import link
-from thinwire.sync.membership import leader
+from thinwire.sync.costs import estimates, link
 from thinwire.sync.state import writer
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
@@ -250,7 +249,7 @@ class Cluster:
             # Otherwise the small model would have too few tiles for all owners.
             mock.patch.object(gradient_tiles, "TILE_BLOCKS", 1),
             mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
-            mock.patch.object(leader, "SMALL_GRADIENT", 0),
+            mock.patch.object(estimates, "SMALL_GRADIENT", 0),
             mock.patch.object(link, "MIN_TIMED_BYTES", 0),
             mock.patch.multiple(writer, WRITE_RATE=writer.WRITE_RATE / scale, SPARE_BYTES=0),
             mock.patch.object(staged, "MIN_ENTRIES", 1),
