@@ -115,8 +115,12 @@ class Ledger:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Returns the sums so far, from which `load_state_dict` continues."""
-        names = ("start", "updates", "said", "forgotten")
-        return {name: getattr(self, name).clone() for name in names}
+        return {
+            "start": self.start.clone(),
+            "updates": self.updates.clone(),
+            "said": self.applied.clone(),
+            "forgotten": self.forgotten.clone(),
+        }
 
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
         """Continues from sums that `state_dict` returned."""

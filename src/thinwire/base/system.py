@@ -31,9 +31,10 @@ class Thread(Protocol):
 class System:
     """The real operating system."""
 
-    # Before Python 3.13, `monotonic` of Windows ticks every 16 ms, which is too slow for steps.
-    monotonic: Callable[[], float] = staticmethod(time.perf_counter)
-    """Returns the seconds of a monotonic clock that all processes of this machine share."""
+    def monotonic(self) -> float:
+        """Returns the seconds of a monotonic clock that all processes of this machine share."""
+        # Before Python 3.13, `monotonic` of Windows ticks every 16 ms, which is too slow for steps.
+        return time.perf_counter()
 
     def time(self) -> float:
         """Returns the wall clock, which may be wrong, and differs between machines."""

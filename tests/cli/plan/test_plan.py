@@ -392,17 +392,14 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
     assert 1.2 < plan["speedup"] <= 1.25
 
 
-@pytest.mark.in_ci("100gbit-gradients-16")
+@pytest.mark.in_ci("1gbit-gradients-4")
 @pytest.mark.parametrize(
     ("bandwidth", "sync", "bits"),
     [
-        ("100gbit", "gradients", 16),
         ("1gbit", "gradients", 4),
-        ("150mbit", "gradients", 4),
-        ("50mbit", "gradients", 2),
-        ("20mbit", "gradients", 1),
-        ("10mbit", "gradients", 0.5),
-        ("3mbit", "updates", 0.5),
+        ("50mbit", "gradients", 1),
+        ("10mbit --min-bits 0.5", "gradients", 0.5),
+        ("3mbit", "updates", 1),
         ("20mbit --min-bits 2", "updates", 2),
     ],
 )

@@ -250,8 +250,8 @@ ROOMS_OF_JOIN_MODE = {
     "coordination": ("store", "machine", "plans", "state", "membership"),
     "local_steps.join_protocol": ("state", "model", "rounds"),
     "sync": (
-        "gradients", "reducer", "costs", "group", "state", "membership", "manager", "shared_map",
-        "stepper", "common", "connect",
+        "gradients", "reducer", "harm", "costs", "group", "state", "membership", "manager",
+        "shared_map", "stepper", "common", "connect",
     ),
     "script.join_mode": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",

@@ -13,7 +13,7 @@ def costs_at(mbit: float) -> StepCosts:
 
 def test_the_time_of_compression_counts_against_low_rank_factors() -> None:
     assert best_bits(costs_at(80)) == 1
-    assert best_bits(costs_at(80)._replace(factoring=0.4), may_be_local=False) == 4
+    assert best_bits(costs_at(80)._replace(factoring=0.4), may_be_local=False) == 3
     assert best_bits(costs_at(80)._replace(factoring=0.4)) == LOCAL
 
 

@@ -293,7 +293,10 @@ def _choice_in_words(
             "any other takes local steps."
         )
     fastest, _ = _on_fastest(job, speeds)
-    return f"The run would take local steps, since {why_local(_step_costs(fastest, min_bits))}."
+    return (
+        f"The run would take local steps, since {why_local(_step_costs(fastest, min_bits))}. That "
+        "needs a classifier, a language model or a fine-tuning."
+    )
 
 
 def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:

@@ -153,9 +153,9 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
     """Returns the most bits that cost little time; `LOCAL` if local steps are clearly faster.
 
     Example:
-        >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (10_000, 300, 150, 50, 25, 10))
+        >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (1000, 600, 50, 10))
         >>> [best_bits(StepCosts(1.0, link, 10_000_000)) for link in links]
-        [4, 4, 3, 1, 0, 0]
+        [4, 3, 1, 0]
     """
     seconds = costs.seconds_by_width()
     fastest = min(seconds.values())

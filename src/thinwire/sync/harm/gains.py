@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-SECOND_MOMENTS = {"exp_avg_sq": "betas", "square_avg": "alpha"}
+SECOND_MOMENTS = (("exp_avg_sq", "betas"), ("square_avg", "alpha"))
 """The key of a second moment in an optimizer's state, and the key of its decay in a group."""
 
 
@@ -33,8 +33,8 @@ def gain_of(
         dampening: float = group["dampening"] if momentum else 0.0
         return rate * (1 - dampening) / (1 - momentum)
     state = optimizer.state.get(param, {})
-    name = next((name for name in SECOND_MOMENTS if name in state), None)
-    if name is None or SECOND_MOMENTS[name] not in group or "acc_delta" in state:
+    name = next((name for name, key in SECOND_MOMENTS if name in state and key in group), None)
+    if name is None:
         return None
     moment = state[name]
     if type(moment) is not Tensor or moment.shape != param.shape:

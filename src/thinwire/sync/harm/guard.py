@@ -21,14 +21,15 @@ LIMIT = 0.015
 """A width that costs more than this share of the loss is given up."""
 LIMIT_BELOW_ONE_BIT = 0.001
 """Factors of a very low rank cost about ten times what a probe shows."""
-EARNED_BELOW: dict[float, dict[float, float]] = {
-    16: {8: 0.003},
-    8: {4: 0.003},
-    4: {3: 0.003, 1: 0.0015},
-    3: {1: 0.004},
-    1: {0.5: 0.0004},
-}
-"""For each width, the narrower ones that it earns, and the size of the readings that allows it."""
+EARNED_BELOW = (
+    (16, 8, 0.003),
+    (8, 4, 0.003),
+    (4, 3, 0.003),
+    (4, 1, 0.0015),
+    (3, 1, 0.004),
+    (1, 0.5, 0.0004),
+)
+"""A width, a narrower one that it earns, and the size below which its readings must stay."""
 MAX_ENERGY = 2.25
 """Independent gradients have an energy of at most 1. With more, they cancel out in the mean, as the
 parts of a full batch do. Their rounding errors do not, and that needs more than the safe width."""
@@ -128,7 +129,7 @@ class Guard(NamedTuple):
         if self.steps_to_earn(index) or guard.readings < FIRST_PATIENCE:
             return guard
         size = math.sqrt(guard.square)
-        earned = [width for width, most in EARNED_BELOW.get(bits, {}).items() if size < most]
+        earned = [fewer for width, fewer, most in EARNED_BELOW if width == bits and size < most]
         return guard._replace(floor=min([guard.floor, *earned]))
 
     def _with_reading(self, cost: float, energy: float, limit: float) -> Guard:

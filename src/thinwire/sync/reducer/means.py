@@ -18,13 +18,15 @@ class Means:
 
     Attributes:
         by_number: the existing means, keyed by their number.
+        created: the number of means that have been created so far.
     """
 
     def __init__(self, new_mean: NewMean) -> None:
         self.by_number: dict[int, GradientMean] = {}
+        self.created = 0
         self._new_mean = new_mean
 
-    def is_current(self, number: int, params: Sequence[Tensor]) -> bool:
+    def _is_current(self, number: int, params: Sequence[Tensor]) -> bool:
         """Returns whether the mean with this number exists, and suits exactly these tensors."""
         mean = self.by_number.get(number)
         if mean is None or len(mean.params) != len(params):
@@ -34,9 +36,10 @@ class Means:
 
     def of(self, number: int, params: Sequence[Tensor], has_stepped: bool) -> GradientMean:
         """Returns the mean with this number. It is created anew if the trained tensors changed."""
-        if not self.is_current(number, params):
+        if not self._is_current(number, params):
             self.release(number)  # The new residuals may need its memory.
             self.by_number[number] = self._new_mean(params, number, has_stepped)
+            self.created += 1
         return self.by_number[number]
 
     def release(self, number: int) -> None:

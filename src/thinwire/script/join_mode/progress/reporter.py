@@ -24,7 +24,6 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.process.store import own_training
 from thinwire.script.join_mode.progress.forward_watch import ForwardWatch
-from thinwire.script.join_mode.synchronous.support import has_listener
 from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.losses import LossSum
 from thinwire.script.precision import LossWatch
@@ -81,8 +80,10 @@ class Reporter:
         """Records that an optimizer with this step count is about to join its run."""
         self.begins(protocol.phase.optimizer, steps, is_first)
         self.tracker.joins(protocol, steps)
-        if self._loss_watch is not None and has_listener():
-            protocol.slow_rounds.is_harmed = self._loss_watch.has_warned
+
+    def shows_harm(self) -> bool:
+        """Returns whether the loss has shown a sign that local steps harm the training."""
+        return self._loss_watch is not None and self._loss_watch.has_warned()
 
     def begins(self, optimizer: int, steps: int, is_first: bool) -> None:
         """Records that the optimizer with this number is about to train, with or without rounds."""

@@ -236,6 +236,8 @@ class LocalStepping(Stepping):
         protocol = protocol_for(phase, self._data.plans)
         protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
         protocol.may_drop = self._may_drop_machines
+        if self._reporter is not None and has_listener():
+            protocol.slow_rounds.is_harmed = self._reporter.shows_harm
         rank, size = own_ranks()
         planned_ranks = shapes[protocol.rank].ranks
         if planned_ranks != size and rank == 0:

@@ -673,9 +673,10 @@ class SyncSession:
         """Gives the first rank the mean gradient. Returns None if the other machines are gone."""
         if stepper.has_check(trained.number):
             gradient = gradient._replace(data=self._checksum_of_data())
-        if not self._means.is_current(trained.number, gradient.params):
-            self.replica.note_trained(trained)
+        created = self._means.created
         reduced = stepper.all_reduce(gradient)
+        if self._means.created != created:  # Other tensors may train now.
+            self.replica.note_trained(trained)
         if reduced is None:
             return None
         frames = reduced.frames
