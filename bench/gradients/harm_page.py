@@ -15,7 +15,7 @@ from thinwire.sync.gradients.widths import format_width
 
 NAME = "harm"
 LABELS = {
-    job: label.removesuffix(r"\*")
+    job: label.removesuffix("*")
     for job, label in (gradients_page.LABELS | jobs_page.JOBS).items()
     if job not in ("distilbert", "long")
 }

@@ -19,6 +19,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session
 from thinwire.sync.costs.estimates import StepCosts
+from thinwire.sync.harm.guard import Guard
 from thinwire.sync.membership import leader
 
 
@@ -53,6 +54,7 @@ def install(awaits: int = 0, dies: int = 0) -> None:
 if __name__ == "__main__":
     install(int(os.environ.get("TEST_AWAITS", "0")), int(os.environ.get("TEST_DIES", "0")))
     if "TEST_SLOW_LINK" in os.environ:
-        leader.best_bits = lambda costs, may_be_local: costs.min_bits
+        leader.best_bits = lambda costs, may_be_local: 1
+        StepCosts.safe_bits = Guard.min_bits = 1
     sys.argv = sys.argv[1:]
     runpy.run_path(sys.argv[0], run_name="__main__")

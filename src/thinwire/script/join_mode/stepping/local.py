@@ -23,6 +23,7 @@ from thinwire.base.warning import log_warning
 from thinwire.coordination.state.phases import Phase, announce_phase
 from thinwire.coordination.store.calls import Offline, unless_stopped
 from thinwire.errors import ConfigError
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import Part, unwrapped_module
@@ -233,11 +234,7 @@ class LocalStepping(Stepping):
         follower = self._follower
         # This call waits for all machines. Otherwise a quick machine would train alone.
         shapes = self._data.shapes()
-        protocol = protocol_for(phase, self._data.plans)
-        protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
-        protocol.may_drop = self._may_drop_machines
-        if self._reporter is not None and has_listener():
-            protocol.slow_rounds.is_harmed = self._reporter.shows_harm
+        protocol = self._new_protocol(phase, may_pause and _can_pause(optimizer))
         rank, size = own_ranks()
         planned_ranks = shapes[protocol.rank].ranks
         if planned_ranks != size and rank == 0:
@@ -303,6 +300,14 @@ class LocalStepping(Stepping):
         rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
         rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
+
+    def _new_protocol(self, phase: Phase, may_pause: bool) -> JoinProtocol:
+        protocol = protocol_for(phase, self._data.plans)
+        protocol.may_pause = may_pause and self._reporter is not None
+        protocol.may_drop = self._may_drop_machines
+        if self._reporter is not None and has_listener():
+            protocol.slow_rounds.is_harmed = self._reporter.shows_harm
+        return protocol
 
     def _may_drop_machines(self) -> bool:
         # A dropped machine stands by inside one optimizer's round, so the rounds of a second
