@@ -1,8 +1,8 @@
 """Decides for how long a listener's port stays open after its own command has ended.
 
 The launcher serves while its command runs, and after a normal end. If the command fails or is
-preempted, the launcher must exit, so that a loop can restart it. A successor process then serves
-the port.
+preempted, the launcher must exit, so that a loop can restart it. Nor does it wait for machines that
+have stood by. A successor process then serves the port.
 
 The successor also stays for a while to tell absent machines that the run has ended, if something is
 known to start them again, so that their restart loops end, too. It exits when a new launcher wants
@@ -53,13 +53,19 @@ class PortKeeper:
             self._find_run()
             had_clients = bool(self._running_machines())
             if had_clients and not (has_failed or stopped_by):
+                # A machine that has stood by may need long to reach its end. A successor serves it.
+                idle = {m for m, hb in self._peer_heartbeats().items() if hb.share == 0}
+
+                def awaited() -> list[int]:
+                    return [m for m in self._running_machines() if m not in idle]
+
                 self._serve_while(self._running_machines, QUIET_WAIT)
-                if remaining := self._running_machines():
+                if remaining := awaited():
                     LOG.info(
                         "the command has ended, and the port stays open for machines %s. Ctrl-C "
                         "closes it", remaining,
                     )  # fmt: skip
-                self._serve_while(self._running_machines)
+                self._serve_while(awaited)
             if waiting := self._machines_needing_successor(has_failed, stopped_by):
                 self._port.hand_over(waiting)
             elif had_clients or self._registry.stop:

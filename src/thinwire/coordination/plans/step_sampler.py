@@ -13,7 +13,7 @@ from functools import partial
 
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.log import log_plan
-from thinwire.coordination.plans.plan import Plan, Slot
+from thinwire.coordination.plans.plan import TRIAL, Plan, Slot
 
 MAX_READ_AHEAD = 32
 """The maximum number of steps for which a loader is expected to have split batches in advance."""
@@ -69,6 +69,9 @@ class StepSampler:
         if self.skims:
             plan = plan.only_for(int(not self.machine))
         shares = list(plan.shares)
+        if plan.how == TRIAL and not shares[self.machine] and cut.unit == "sample":
+            # A batch of one sample would make `torch.compile` compile the model again.
+            cut = cut._replace(least=max(cut.least, 2))
         if self.machine not in plan.members and not self.skims:
             # A newcomer's optimizer warms up on a part about as large as its future share.
             shares[self.machine] = math.ceil(sum(shares) / len(plan.active_machines))
