@@ -96,6 +96,7 @@ class Quorum:
         self._channel = channel
         self._waits = WaitLog()
         self._presence_name = ""
+        self._presence_listener = ""
         # After the store has lost the presences, these members have not shown theirs again yet.
         self._not_back: set[int] = set()
 
@@ -103,7 +104,12 @@ class Quorum:
         """Marks this machine as connected to the listener, and as a member of a view."""
         presence_name = f"{self._name}.{view.name}"
         names = yield Names(PRESENT)
-        if self._presence_name and self._presence_name not in names:
+        has_vanished = self._presence_name and self._presence_name not in names
+        # A presence that was on its way during a move has arrived in the new store.
+        listener = self.listener()
+        has_moved = self._presence_name and listener != self._presence_listener
+        self._presence_listener = listener
+        if has_vanished or has_moved:
             self._not_back = {machine for machine, _ in view.members}
         if presence_name not in names:
             yield Create(f"{PRESENT}/{presence_name}", b"")
