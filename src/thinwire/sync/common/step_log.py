@@ -100,7 +100,7 @@ class StepLog:
         )  # fmt: skip
 
     def _write_warnings(self, log: RunLog) -> None:
-        for name in [name for name in LOGGED if name not in self._written_warnings]:
+        for name in [name for name in [*LOGGED] if name not in self._written_warnings]:
             self._written_warnings.add(name)
             log.write("note", text=f"warning: {LOGGED[name]} [{name}]")
 

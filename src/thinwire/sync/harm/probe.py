@@ -123,7 +123,7 @@ class HarmProbe:
 
     def _reference_norm(self) -> Tensor:
         gradient = self._reference.grad
-        if gradient is None:
+        if gradient is None or gradient.is_sparse:
             return torch.zeros((), device=self._reference.device)
         elements = _spread(gradient.numel(), ELEMENTS_OF_DRAW, 0.0)
         norm: Tensor = vector_norm(gradient.detach().reshape(-1)[elements].float())
@@ -139,7 +139,7 @@ def _draw_samples(mean: GradientMean, number: int) -> list[_Sample]:
     samples = []
     for index, count in draws.items():
         param = mean.params[index]
-        if param.grad is None:
+        if param.grad is None or param.grad.is_sparse:
             continue
         size = param.numel()
         elements = _spread(size, count * ELEMENTS_OF_DRAW, phase)

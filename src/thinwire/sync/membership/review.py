@@ -289,7 +289,8 @@ class Reviewer:
         # The width is searched again only in the review after the guard's decision.
         steps = guard.steps_to_earn(index - 1)
         lost_seconds = steps * (self.machines.period - self.machines.alternative.seconds)
-        return steps > 0 and (steps <= FIRST_PATIENCE + 1 or lost_seconds < MAX_WAIT_FOR_BITS)
+        may_earn = steps > 0 and guard.readings > 0
+        return may_earn and (steps <= FIRST_PATIENCE + 1 or lost_seconds < MAX_WAIT_FOR_BITS)
 
     def _use(self, search: WidthSearch, group: StepGroup) -> None:
         """Takes the search's width from the next exchange on."""

@@ -329,7 +329,10 @@ class Stepper:
         # The exchange that precedes this step has ended the previous one.
         previous = self._previous_step
         self._previous_step = step
-        if step.exchange >= 0 and previous is not None and not previous.has_evaluated:
+        if step.exchange < 0 or previous is None:
+            return
+        # An evaluation is a pause, unless it is a part of every step.
+        if step.has_evaluated or not previous.has_evaluated:
             times = previous.seconds - previous.own, previous.own + step.waited
             sample = StepSample(step.exchange, previous.plan, *times)
             self._samples.append(sample)
