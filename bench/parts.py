@@ -138,6 +138,15 @@ PARTS = {
         "",
         ["bench.gradients.quality --text {text} --cifar {cifar10} --seeds 0 1 2 --workers 2 8"],
     ),
+    "harm": Part(
+        "harm",
+        240,
+        "",
+        [
+            f"bench.gradients.harm {IMAGES} --text {{text}} --seeds 0 1 2 --workers 2 8",
+            f"bench.gradients.harm {IMAGES} --text {{text}} --bits 4 3 1 0.5",
+        ],
+    ),
     "mnist": Part("papers", 2, "", ["bench.papers.mnist --data {mnist}"]),
     "cifar10": Part("papers", 120, "", ["bench.papers.cifar10 --data {cifar10}"]),
     "scaling": Part("papers", 10, "", ["bench.papers.scaling --data {mnist}"]),

@@ -106,7 +106,8 @@ the device. *Launches* counts kernel launches, including torch's operations.
 ## Without Triton
 
 On [a GPU without Triton, and on MPS](../../docs/reference/compatibility.md#gpus), rounds run on the
-host. So do the synchronous steps of MPS. The table gives the bytes copied per parameter of a small GPT-2, with 4-bit gradients.
+host. So do the synchronous steps of MPS. The table gives the bytes copied per parameter of a small
+GPT-2, with 4-bit gradients.
 
 {copies_without_triton}
 

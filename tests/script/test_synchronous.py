@@ -366,9 +366,7 @@ def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
     assert '"event": "step"' in Path("log-synchronous.jsonl").read_text()
     assert '"event": "round"' in Path("log.jsonl").read_text()
     for log in logs:
-        assert 0 < log.find(SYNCHRONOUS) < log.find("the machines take local steps, since even"), (
-            log
-        )
+        assert 0 < log.find(SYNCHRONOUS) < log.find("take local steps, since the link has"), log
     assert sum(map(samples_in, outputs)) in (83 * 24, 84 * 24)
     assert run.distance(0, 1) < 1
 

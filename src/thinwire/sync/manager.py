@@ -118,7 +118,7 @@ class Manager:
     @property
     def stands_by(self) -> bool:
         """Whether this machine has been turned away, and waits while others train."""
-        return bool(self._candidate.retry.stands_by_for)
+        return bool(self._candidate.standby.trainers)
 
     @property
     def chosen_bits(self) -> float:
@@ -344,7 +344,7 @@ class Manager:
             if not member.leads or self.is_newcomer:
                 return None
             try:
-                orders = yield from self._leader.lead(not self._candidate.retry.trains_meanwhile)
+                orders = yield from self._leader.lead(not self._candidate.is_refused)
             except Dropped:
                 member.drop_group()
                 continue

@@ -24,7 +24,9 @@ from types import ModuleType
 import numpy as np
 import torch
 
+from thinwire.base.command import bandwidth_limit
 from thinwire.kernels import cpu
+from thinwire.script.join_mode.process.store import TRAFFIC
 from thinwire.script.startup import thinwire_startup
 
 ALWAYS = (
@@ -98,6 +100,7 @@ def patch_as_the_prefix_does() -> None:
     """Does for the modules that are imported already what `thinwire run` does at their import."""
     sys.modules["thinwire_startup"] = thinwire_startup
     thinwire_startup.install()
+    TRAFFIC.__init__(bandwidth_limit())
     for name in thinwire_startup.AWAITED:
         if name in sys.modules:
             thinwire_startup._patch_imported(name, sys.modules[name])

@@ -85,11 +85,11 @@ def registry_of(cluster: Cluster, process=None) -> Registry:
 
 
 def test_one_machine_trains_on_at_its_own_speed_and_the_other_is_tried_again() -> None:
-    cluster = run_of(SLOW_CODING, SLOW_CODING, steps=1003)
+    cluster = run_of(SLOW_CODING, SLOW_CODING, steps=2003)
     drops = [line.time for line in cluster.timeline.lines if "trains on alone" in line.text]
     assert len(drops) == 4  # Both machines log both trials.
     assert drops[0] - cluster.machines[0].scripts[-1].first_step_at < 70
-    assert seconds_of(cluster) < 1.08 * 1003
+    assert seconds_of(cluster) < 1.05 * 2003
     assert_each_sample_is_taken_once(cluster)
     assert_one_model(cluster)
 
@@ -201,6 +201,21 @@ def test_a_loss_that_shows_harm_leaves_the_training_to_one_machine(monkeypatch) 
     cluster = run_of(*[Hardware(200, 1.0)] * 2, steps=600)
     assert said(cluster, "local steps may harm this job")
     assert seconds_of(cluster) > 550
+    assert_each_sample_is_taken_once(cluster)
+    assert_one_model(cluster)
+
+
+def test_a_drop_that_gains_nothing_is_undone_at_once(monkeypatch) -> None:
+    """The machines believe that a whole step takes half of its true time."""
+    after = slowdown.Slowdown.after
+
+    def misled(self, steps, period, alone):
+        return after(self, steps, period, alone / 2)
+
+    monkeypatch.setattr(slowdown.Slowdown, "after", misled)
+    cluster = run_of(*[replace(SLOW_CODING, coding_seconds=1.0)] * 2, steps=600)
+    assert said(cluster, "which is no faster, so all train again")
+    assert seconds_of(cluster) < 0.72 * 600  # Without any drop, it is 0.63.
     assert_each_sample_is_taken_once(cluster)
     assert_one_model(cluster)
 

@@ -304,7 +304,7 @@ def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
 def test_timing_a_machine_that_stays_slow_costs_the_other_little(epoch) -> None:
     cluster = run_of(Hardware(1000, 0.5), Hardware(1000, 6), steps=3000, epoch=epoch)
     first, second = scripts_of(cluster)
-    assert second.sync._candidate.retry.tries > 1
+    assert second.sync._candidate.standby.tries > 1
     assert first.windows.in_model == Counter(product(range(3000), range(8)))
     assert seconds_of(cluster) < 1.07 * 3000 * 0.5
 

@@ -56,5 +56,6 @@ if __name__ == "__main__":
     if "TEST_SLOW_LINK" in os.environ:
         leader.best_bits = lambda costs, may_be_local: 1
         StepCosts.safe_bits = Guard.min_bits = 1
+        StepCosts.seconds_by_width = lambda self: {1: self.seconds(1)}
     sys.argv = sys.argv[1:]
     runpy.run_path(sys.argv[0], run_name="__main__")

@@ -1,7 +1,8 @@
 """Finds a run that is slower than its fastest machine alone, and chooses a faster subset.
 
-Whether the run is slower is measured. Which smaller group is fastest can only be estimated, so
-that group is then measured in turn. Synchronous steps and local steps both use these rules.
+Synchronous steps and local steps follow the same rule. A lasting `Slowdown` is only a suspicion,
+since the time of a smaller group is an estimate. So that group takes some steps, and the other
+machines stand by only if `is_faster` holds for their measured time.
 
 A *review* is one comparison of the group's step time with the step time of the fastest machine.
 """
@@ -59,7 +60,7 @@ class Slowdown(NamedTuple):
 
     def after(self, steps: float, period: float, alone: float) -> Slowdown:
         """Returns the evidence after another review, `steps` steps after the previous review."""
-        if period <= MIN_SLOWDOWN * alone:
+        if not is_faster(alone, period):
             return Slowdown()
         return Slowdown(self.reviews + 1, self.seconds + steps * period, period, alone)
 
@@ -104,6 +105,11 @@ class Slowdown(NamedTuple):
             f"The exchange adds {format_seconds(self.period - computing)}. Try a larger batch or "
             "a faster link"
         )
+
+
+def is_faster(seconds: float, period: float) -> bool:
+    """Returns whether steps of so many `seconds` clearly beat a group's steps of this `period`."""
+    return 0 < MIN_SLOWDOWN * seconds < period
 
 
 def fastest_first(reports: Reports) -> list[int]:

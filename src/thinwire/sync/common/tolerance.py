@@ -62,4 +62,4 @@ def _is_fine_tuning(optimizers: Sequence[Optimizer], models: Sequence[nn.Module]
     if frozen > sum(p.numel() for optimizer in optimizers for p in training_in(optimizer)):
         return True
     configs = (getattr(module, "config", None) for model in models for module in model.modules())
-    return any(getattr(config, "_name_or_path", "") for config in configs)
+    return any(getattr(config, "name_or_path", "") for config in configs)

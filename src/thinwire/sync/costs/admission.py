@@ -158,7 +158,7 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
     return (1 - MIN_PROGRESS) * gap_before < gap <= 2 * MAX_READ_AHEAD * optimizers
 
 
-def log_slow_link(machine: int, reason: str, slow_probes: int = MIN_SLOW_PROBES) -> None:
+def log_slow_link(machine: int, reason: str, slow_probes: int) -> None:
     """Logs that a machine stands by, after `slow_probes` slow probes in a row."""
     if slow_probes in (1, MIN_SLOW_PROBES):  # The other probes bring no news.
         log_warning(

@@ -5,7 +5,7 @@ computes for nearly all of a step, there is nothing to decide. Otherwise the tim
 best subset, and a lasting suspicion starts a *trial*: for a few steps only that subset has shares,
 while all machines stay in the group. The others stand by only if the trial confirms the gain.
 
-The rule for a lasting suspicion is that of local steps; see coordination/plans/slowdown.py. All
+The rule is shared with local steps; see coordination/plans/slowdown.py. All
 members time the same steps, and so keep the same `MachineSearch`. It has no clock.
 """
 
@@ -20,10 +20,10 @@ from typing import NamedTuple
 from thinwire.coordination.plans.ratio import relative_speeds
 from thinwire.coordination.plans.slowdown import (
     MIN_ESTIMATED_GAIN,
-    MIN_SLOWDOWN,
     TRIAL_SHARE,
     Slowdown,
     computing_seconds,
+    is_faster,
     seconds_to_retry,
 )
 from thinwire.coordination.plans.timer import MIN_STEPS
@@ -118,13 +118,13 @@ class MachineSearch:
         # The first step of another size may compile, or allocate memory.
         period = fmean(seconds[1:]) + self.alternative.overhead
         # A win needs more steps than a loss, since a few batches may be short by chance.
-        may_be_chance = self._beats_group(period) and len(seconds) < 3 * MIN_STEPS
+        may_be_chance = is_faster(period, self.period) and len(seconds) < 3 * MIN_STEPS
         return 0.0 if may_be_chance and min(seconds) * MIN_ESTIMATED_GAIN < max(seconds) else period
 
     @property
     def has_won(self) -> bool:
         """Whether the trial has confirmed that the alternative is faster."""
-        return self._beats_group(self.trial_period)
+        return is_faster(self.trial_period, self.period)
 
     def cost_of_trying(self, seconds: float, count: int) -> float:
         """Returns what the group would lose by forming again, and dissolving after the same steps.
@@ -142,9 +142,6 @@ class MachineSearch:
         lost_seconds = sum(step.seconds - self.period for step in self.trial_steps)
         wait = max(seconds_to_retry(self.losses + 1), lost_seconds / TRIAL_SHARE)
         return MachineSearch(losses=self.losses + 1, seconds_to_wait=wait)
-
-    def _beats_group(self, period: float) -> bool:
-        return 0 < MIN_SLOWDOWN * period < self.period
 
 
 def script_seconds(steps: Sequence[GroupStep]) -> dict[int, float]:

@@ -3,18 +3,17 @@
 A *bid* says how advanced a machine's model is, a *want* is a request to be admitted, and an *offer*
 is the leader's answer; see meeting.py.
 
-A machine that is too slow for a share of the batch *stands by*: it is idle, and keeps its state. It
-asks again periodically, and takes over if the other machines are gone. It must keep bidding
-meanwhile, so it waits in `find_group`.
+A machine that gets no share of the batch *stands by*, for any reason through `Candidate.stand_by`.
+It must keep bidding meanwhile, so it waits in `find_group`.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
@@ -24,12 +23,11 @@ from thinwire.base.units import format_seconds
 from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.ending import refuse_after_end
-from thinwire.coordination.membership.standby import log_standby
+from thinwire.coordination.membership.standby import Standby
 from thinwire.coordination.plans.slowdown import seconds_to_retry
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
-from thinwire.sync.costs import admission
 from thinwire.sync.group.quorum import MAX_POLL, mark_as_left
 from thinwire.sync.group.view import View
 from thinwire.sync.harm.guard import Guard
@@ -57,6 +55,7 @@ BID_TIMEOUT = 60.0
 FIRST_BID_TIMEOUT = 600.0
 """The seconds to wait for a running machine's bid: after the first step, and before it."""
 HAS_ROUNDS = "the run has taken local steps before"
+CANNOT_SPLIT = "the script's steps cannot be split"
 MAX_STALLS = 2
 STAYS_BEHIND = (
     "this machine is %d steps behind, and its script runs through them no faster than the run "
@@ -89,39 +88,35 @@ class Freshness(Enum):
 
 
 @dataclass
-class Retry:
-    """The schedule on which a machine that was not admitted asks again.
+class Gap:
+    """How far a newcomer's script is behind the run.
 
     Args:
-        tries: the number of tries so far.
-        next_time: the time of the next try.
-        stands_by_for: this machine waits until `next_time` as long as all of these machines train.
-        trains_meanwhile: whether the machine has been refused, and keeps training its own model.
-        slow_probes: the number of tries in a row at which the link was too slow.
-        gap: the number of steps by which the script was behind at the last offer.
-        stalls: the number of offers in a row at which that gap had not shrunk.
+        steps: the number of missing steps at the last offer.
+        stalls: the number of offers in a row at which that number had not shrunk.
     """
 
-    tries: int = 0
-    next_time: float = -math.inf
-    stands_by_for: set[int] = field(default_factory=set)
-    trains_meanwhile: bool = False
-    slow_probes: int = 0
-    gap: int = 0
+    steps: int = 0
     stalls: int = 0
-
-    def end_standby_unless(self, running: set[int], time: float) -> None:
-        """Ends the standby if its time is over, or a machine in `stands_by_for` is not running."""
-        if not self.stands_by_for <= running or time >= self.next_time:
-            self.stands_by_for = set()
 
 
 class Candidate:
-    """Asks for one machine's admission to a group, and follows the leader's answer."""
+    """Asks for one machine's admission to a group, and follows the leader's answer.
+
+    Attributes:
+        freshness: how this machine's weights compare with the run's.
+        standby: whom this machine stands by for.
+    """
 
     def __init__(self, member: Member) -> None:
         self.freshness = Freshness.UNKNOWN
-        self.retry = Retry()
+        self.standby = Standby()
+        self._gap = Gap()
+        # The number of tries in a row at which the link was too slow.
+        self._slow_probes = 0
+        # A refused machine with its own model trains alone, and asks again at this time.
+        self._alone_until: float | None = None
+        self._refusals = 0
         self._member = member
         self._setup = member.setup
         self._channel = member.setup.channel
@@ -131,6 +126,11 @@ class Candidate:
         self._kept_states = member.setup.kept_states
         self._waits = WaitLog()
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the other machines have refused this one, which keeps training its own model."""
+        return self._alone_until is not None
+
     def find_group(self) -> StoreCoroutine[CatchUp | None]:
         """Returns when this machine has the best bid, or has got an answer to its want.
 
@@ -138,14 +138,14 @@ class Candidate:
             ConfigError: this machine is new, and the run cannot admit it.
         """
         member = self._member
-        retry = self.retry
+        standby = self.standby
         if catch_up := self._resume_kept_state():
             return catch_up
         yield from member.quorum.withdraw()
         start_time = outbid_at = yield from now()
-        if retry.trains_meanwhile and start_time < retry.next_time:
+        if self._alone_until is not None and start_time < self._alone_until:
             return None
-        retry.trains_meanwhile = False
+        self._alone_until = None
         is_new = self.freshness is Freshness.UNKNOWN
         if is_new and self._setup.local_steps != "allowed":
             yield from insist(self._setup.identity)
@@ -157,12 +157,12 @@ class Candidate:
             bids = yield from member.read_bids(self.freshness is Freshness.CURRENT)
             time = yield from now()
             awaited = self._awaited_bidders(time - outbid_at) - bids.keys()
-            retry.end_standby_unless({*bids, *awaited}, time)
+            standby.end_if_due({*bids, *awaited}, time)
             is_outbid = yield from self._is_outbid(bids)
             outbid_at = time if is_outbid else outbid_at
             if want and (offer := (yield from read_offer(want))) is not None:
                 catch_up = yield from self._accept(want, offer)
-                if catch_up or retry.trains_meanwhile:
+                if catch_up or self.is_refused:
                     return catch_up
                 want = ""
                 continue
@@ -176,10 +176,9 @@ class Candidate:
             has_waited = True
             if self._channel.view().stop:
                 self._channel.halt()
-            if is_outbid and member.why_alone and not retry.stands_by_for:
-                log_standby(bids, "the script's steps cannot be split")
-                yield from self.schedule_retry({*bids}, math.inf)
-            elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
+            if is_outbid and member.why_alone and not standby.trainers:
+                yield from self.stand_by(bids, CANNOT_SPLIT, math.inf)
+            elif is_outbid and not standby.trainers and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             elif member.fallback is None:
                 self._log_wait(start_time, time, bids if is_outbid else {}, awaited)
@@ -188,23 +187,23 @@ class Candidate:
             return None
         return (yield from self._resume(is_new))
 
-    def schedule_retry(self, active_machines: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
-        """Sets the time at which this machine asks to be admitted again.
+    def stand_by(
+        self, trainers: Collection[int], reason: str, cost: float = 0.0
+    ) -> StoreCoroutine[None]:
+        """Makes this machine wait before it asks to be admitted again.
 
         Args:
-            active_machines: the machines that train meanwhile. This machine asks sooner if one of
-                them is gone.
-            cost: the seconds for which another try delays those machines.
+            trainers: the machines that train meanwhile. This machine asks sooner if one is gone.
+            reason: why this machine stands by, for the log.
+            cost: the seconds for which another try delays the trainers.
         """
         self.freshness = Freshness.OUTDATED
         self._needs_probe = True
-        self.retry.stands_by_for = active_machines
-        self.retry.tries += 1
-        self.retry.next_time = (yield from now()) + seconds_to_retry(self.retry.tries, cost)
+        self.standby.begin(trainers, reason, (yield from now()), cost)
 
     def listener_is_lost(self) -> None:
         """Lets this machine continue to train with its current weights."""
-        self.retry.stands_by_for = set()
+        self.standby.machine_trains()
         if self.freshness is not Freshness.RECEIVED:
             self.freshness = Freshness.CURRENT
 
@@ -216,7 +215,7 @@ class Candidate:
         progress = partial(self._member.transfers.update, "model")
         state = yield from read_newest_state(self._replica.position, progress, self._replica.steps)
         self.freshness = Freshness.CURRENT
-        self.retry.stands_by_for = set()
+        self.standby.machine_trains()
         if state is None:
             if is_new and not self._replica.position:
                 refuse_after_end(self._channel.view().peers)
@@ -292,7 +291,7 @@ class Candidate:
             self._waits.remind(start_time, time, awaited, "to reach a training step")
             return
         best_bid = max(bids.values(), key=lambda bid: bid.strength)
-        purpose = "to need this machine" if self.retry.stands_by_for else "to admit this machine"
+        purpose = "to need this machine" if self.standby.trainers else "to admit this machine"
         self._waits.remind(start_time, time, [best_bid.machine], purpose)
 
     def _withdraw_wants(self, current_want: str) -> StoreCoroutine[None]:
@@ -308,7 +307,7 @@ class Candidate:
             yield Remove((f"{WANTS}/{name}",))
 
     def _probe(self) -> StoreCoroutine[None]:
-        if self._needs_probe and not self.retry.stands_by_for:
+        if self._needs_probe and not self.standby.trainers:
             self._needs_probe = False
             yield from self._member.link.probe(self._replica.costs(2).entries)
 
@@ -326,7 +325,7 @@ class Candidate:
             has_state=self.freshness is Freshness.RECEIVED,
             link=self._member.link.promised,
             first_step=replica.estimates().first_step,
-            slow_probes=self.retry.slow_probes,
+            slow_probes=self._slow_probes,
             has_local_steps=self._setup.local_steps != "impossible",
             min_bits=self._setup.min_bits,
             trained=replica.position,
@@ -349,11 +348,9 @@ class Candidate:
         if offer.why_refused:
             yield from self._handle_refusal(offer)
             return None
-        self.retry.slow_probes = self.retry.slow_probes + 1 if offer.why_later else 0
-        if offer.why_later:
-            admission.log_slow_link(member.machine, offer.why_later, self.retry.slow_probes)
-        if offer.why_later or self._falls_behind(offer):
-            yield from self.schedule_retry({offer.leader})
+        self._slow_probes = self._slow_probes + 1 if offer.why_later else 0
+        if reason := offer.why_later or self._why_behind(offer):
+            yield from self.stand_by({offer.leader}, reason)
             return None
         if offer.view:  # Enter before the download, since the members are already connecting.
             yield from member.enter(View(*offer.view))
@@ -370,6 +367,7 @@ class Candidate:
         if offer.view:
             member.bits = offer.bits
             member.guard = Guard(*offer.guard)
+            self.standby.machine_trains()
         self.freshness = Freshness.CURRENT if offer.view else Freshness.RECEIVED
         yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
         return CatchUp(offer.steps, state)
@@ -384,16 +382,16 @@ class Candidate:
         self._has_stream_failed = entries is None
         return None if entries is None else TrainingState(offer.steps, entries)
 
-    def _falls_behind(self, offer: Offer) -> bool:
-        """Returns whether a machine that has stood by is still too slow to catch up."""
-        retry = self.retry
-        previous_gap = retry.gap
-        retry.gap = sum(offer.steps.values()) - sum(self._replica.steps.values())
-        has_stalled = not (offer.view or offer.state) and retry.gap >= previous_gap
-        retry.stalls = retry.stalls + 1 if has_stalled else 0
-        if retry.stalls == MAX_STALLS and not retry.tries:
-            log_warning("slow-machine", STAYS_BEHIND, retry.gap)
-        return retry.tries > 0 and has_stalled
+    def _why_behind(self, offer: Offer) -> str:
+        """Returns a reason if a machine that has stood by is still too slow to catch up."""
+        steps = sum(offer.steps.values()) - sum(self._replica.steps.values())
+        has_stalled = not (offer.view or offer.state) and steps >= self._gap.steps
+        self._gap = Gap(steps, self._gap.stalls + 1 if has_stalled else 0)
+        if has_stalled and self.standby.tries:
+            return f"its script is {steps} steps behind, and does not gain on the run"
+        if self._gap.stalls == MAX_STALLS:
+            log_warning("slow-machine", STAYS_BEHIND, steps)
+        return ""
 
     def _handle_refusal(self, offer: Offer) -> StoreCoroutine[None]:
         """Handles a refusal by the leader.
@@ -402,16 +400,14 @@ class Candidate:
         """
         reason = offer.why_refused
         if self._member.has_trained and not self._has_own_model:
-            log_warning("refused", "this machine stands by, and asks again later, since %s", reason)
-            yield from self.schedule_retry({offer.leader})
+            yield from self.stand_by({offer.leader}, reason)
             return
         yield from self._member.bidder.withdraw()
         if not self._member.has_trained:
             raise ConfigError(f"this machine cannot join the run, since {reason}")
-        self.retry.tries += 1
-        seconds = seconds_to_retry(self.retry.tries)
-        self.retry.next_time = (yield from now()) + seconds
-        self.retry.trains_meanwhile = True
+        self._refusals += 1
+        seconds = seconds_to_retry(self._refusals)
+        self._alone_until = (yield from now()) + seconds
         log_warning(
             "refused",
             "this machine trains on alone, and asks to join again in %s. The other machines cannot "

@@ -11,10 +11,11 @@ from collections import deque
 from collections.abc import Mapping
 
 from thinwire.base.warning import log_warning
+from thinwire.coordination.membership.standby import NO_GAIN
 from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.errors import ConfigError
 from thinwire.sync.group.group import Exchanged
-from thinwire.sync.membership.candidate import Candidate, Freshness
+from thinwire.sync.membership.candidate import CANNOT_SPLIT, Candidate, Freshness
 from thinwire.sync.membership.meeting import Standing, declare_local
 from thinwire.sync.membership.member import Member
 from thinwire.sync.membership.review import Measurements, Reviewer
@@ -91,7 +92,8 @@ class ExchangeDecisions:
         dissolves = any(header.orders and header.orders.dissolves for header in headers.values())
         if member.machine in too_slow:
             cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
-            yield from self._candidate.schedule_retry(staying, cost)
+            reason = CANNOT_SPLIT if member.why_alone else NO_GAIN
+            yield from self._candidate.stand_by(staying, reason, cost)
         elif member.machine in staying:
             member.expected = {*diverged, *(staying if dissolves else ())} - {member.machine}
         else:

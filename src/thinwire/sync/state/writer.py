@@ -12,6 +12,7 @@ from thinwire.base.units import format_size
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.machine.transfers import TransferMeter
 from thinwire.coordination.store.calls import FreeBytes, StoreCoroutine, now
+from thinwire.sync.costs.admission import STATE_BYTES
 from thinwire.sync.state.replica import Content, Replica
 from thinwire.sync.state.states import (
     TrainingState,
@@ -64,8 +65,13 @@ class StateWriter:
 
     def group_begins(self, time: float) -> None:
         """Starts the first interval."""
-        if self.due_at == math.inf:
-            self.due_at = time + MIN_INTERVAL
+        if self.due_at < math.inf:
+            return
+        seconds = MIN_INTERVAL
+        # A machine alone stores nothing, so its steps are stored as soon as `WRITE_RATE` allows.
+        if self._replica.position:
+            seconds = min(seconds, STATE_BYTES * self._replica.costs(2).entries / WRITE_RATE)
+        self.due_at = time + seconds
 
     def store(self, content: Content, is_last: bool = False) -> StoreCoroutine[StoredState]:
         """Stores the current state, or warns why not. `is_last` means that no training follows."""

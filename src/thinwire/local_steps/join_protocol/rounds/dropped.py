@@ -13,7 +13,7 @@ from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.membership.peers import Peers, at_work
-from thinwire.coordination.membership.standby import stand_by
+from thinwire.coordination.membership.standby import NO_GAIN, stand_by
 from thinwire.coordination.plans.plan import FEWER
 from thinwire.coordination.store.calls import Offline, StoreCoroutine
 from thinwire.coordination.store.driver import Driver
@@ -27,8 +27,8 @@ from thinwire.local_steps.join_protocol.state.run_state import RunState, most_ad
 from thinwire.local_steps.store_rounds.membership import read_membership
 
 
-class Standby:
-    """One wait of a dropped machine.
+class DroppedMachine:
+    """One wait of a machine that stands by.
 
     It replays no round meanwhile, since the other machines would have to leave room on its link.
 
@@ -58,9 +58,8 @@ class Standby:
         Raises:
             ConfigError: a machine has finished the training, and has not published its model.
         """
-        reason = "the run is faster without this machine"
         try:
-            yield from stand_by(self._channel, self._awaited, reason)
+            yield from stand_by(self._channel, self._awaited, NO_GAIN)
             last = yield from self._downloader.last_manifest()
         except Offline:
             self._refuse_after_unpublished_end(self._state.step)

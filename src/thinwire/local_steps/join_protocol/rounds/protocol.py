@@ -62,8 +62,8 @@ from thinwire.local_steps.join_protocol.model.sync import ModelSync
 from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
 from thinwire.local_steps.join_protocol.rounds.dropped import (
+    DroppedMachine,
     LoneTrainer,
-    Standby,
     warn_of_unpublished_model,
 )
 from thinwire.local_steps.join_protocol.rounds.environment import Environment, MachineIncarnation
@@ -366,6 +366,7 @@ class JoinProtocol(StoreRounds):
             yield from self._begin_round(round)
             paused = self._pacer.baseline.paused
             self._round_start = Clock(self.metadata.script.step, self.system.monotonic(), paused)
+            self.slow_rounds.check_drop(state.assignment, self._round_start)
             self._lone_trainer.begin_if_due(state, self.slow_rounds.retry_at, may_drop)
             if state.trains_unpublished:
                 yield from self._run_for_all(round)
@@ -547,10 +548,10 @@ class JoinProtocol(StoreRounds):
         if channel is None:
             return False
         round.mark_disturbed()
-        standby = Standby(
+        machine = DroppedMachine(
             self.state, self.membership.active_machines, channel, self._model.downloader
         )
-        last = yield from standby.wait()
+        last = yield from machine.wait()
         return last is not None and last.of is not None and last.of[1] >= round.worker.round
 
     def _run_for_all(self, round: Round) -> StoreCoroutine[None]:

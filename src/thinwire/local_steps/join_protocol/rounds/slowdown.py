@@ -11,7 +11,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
+from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.planner import Assignment, Reports, only_among
@@ -20,10 +23,12 @@ from thinwire.coordination.plans.slowdown import (
     Slowdown,
     Subset,
     fastest_first,
+    is_faster,
     seconds_to_retry,
     who_trains,
 )
 from thinwire.coordination.plans.speed_up import Clock
+from thinwire.coordination.plans.timer import MIN_STEPS
 from thinwire.local_steps.join_protocol.state.run_state import Metadata
 from thinwire.local_steps.runtime.pacer import NUMBERS, Times
 
@@ -40,6 +45,18 @@ HARMED = (
     "machine %d trains on alone, since the loss shows that local steps may harm this job. To keep "
     "them, start the run with --sync updates"
 )
+
+
+class _Trial(NamedTuple):
+    """The first steps of the machines that a drop has left.
+
+    Args:
+        period: the seconds per step of the whole group.
+        start: this machine's counters at the first of those steps that is timed.
+    """
+
+    period: float
+    start: Clock | None = None
 
 
 class SlowRounds:
@@ -62,6 +79,9 @@ class SlowRounds:
         self._active_metadata: Metadata = {}
         self._round_steps = 1
         self._last_step = 0
+        # After a drop that has gained nothing, the next one waits as long as a retry would.
+        self._next_drop_at = -math.inf
+        self._trial: _Trial | None = None
         self._tries = 0
         self._has_warned = False
 
@@ -95,9 +115,7 @@ class SlowRounds:
             self._slowdown = Slowdown()
             self._review_start = None
         since = self._review_start = self._review_start or round_start
-        steps = round_start.steps - since.steps
-        # One machine would have the evaluations and checkpoints, too.
-        seconds = round_start.seconds - since.seconds - (round_start.paused - since.paused)
+        steps, seconds = _elapsed(since, round_start)
         if steps < 1 or seconds < MIN_REVIEW_SECONDS:
             return
         self._review_start = round_start
@@ -107,6 +125,27 @@ class SlowRounds:
         if self._slowdown.is_proven and not (_may_drop(active) or self._has_warned):
             self._has_warned = True
             self._warn(KEEPS_MACHINES)
+
+    def check_drop(self, assignment: Assignment, round_start: Clock) -> None:
+        """Times the steps after a drop, and recalls the dropped machines if they gain nothing."""
+        trial = self._trial
+        plan = assignment.newest
+        if trial is None or plan.how != FEWER or {*assignment.awaited} != {*plan.active_machines}:
+            return
+        if trial.start is None:
+            self._trial = trial._replace(start=round_start)
+            return
+        steps, seconds = _elapsed(trial.start, round_start)
+        if steps < MIN_STEPS or seconds < MIN_REVIEW_SECONDS:
+            return
+        self._trial = None
+        if not is_faster(seconds / steps, trial.period):
+            LOG.info(
+                "with fewer machines a step takes %s, which is no faster, so all train again",
+                format_seconds(seconds / steps),
+            )
+            self._next_drop_at = self.retry_at
+            self.retry_at = round_start.seconds
 
     def revised(
         self, assignment: Assignment, metadata: Metadata, work: Workload, now: float
@@ -121,6 +160,7 @@ class SlowRounds:
                 only_among(kept_machines[:1] or [*reports], assignment, reports, work) or assignment
             )
         is_proven = self._slowdown.is_proven and plan.number == self._plan
+        is_proven &= now >= self._next_drop_at
         if is_proven and _may_drop(metadata) and metadata.keys() >= self._active_metadata.keys():
             kept_machines = self._fastest_subset()
             return only_among(kept_machines, assignment, _reports_in(metadata), work) or assignment
@@ -147,6 +187,7 @@ class SlowRounds:
             self.retry_at = math.inf
             log_warning("whole-steps", HARMED, min(plan.active_machines))
         elif self._slowdown.reviews:
+            self._trial = _Trial(self._slowdown.period)
             self._warn(who_trains(plan.active_machines, self._active_metadata))
         self._slowdown = Slowdown()
 
@@ -181,6 +222,11 @@ class SlowRounds:
             saved = 1 - times[faster_machines[-1]].transferred / times[slowest].transferred
             subsets.append(Subset(faster_machines, overhead - on_link * saved))
         return self._slowdown.machines_to_keep(subsets, reports)
+
+
+def _elapsed(start: Clock, end: Clock) -> tuple[int, float]:
+    """Returns the steps and seconds in between, without the pauses that one machine has, too."""
+    return end.steps - start.steps, end.seconds - start.seconds - (end.paused - start.paused)
 
 
 def _reports_in(metadata: Metadata) -> Reports:
