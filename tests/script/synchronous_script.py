@@ -41,8 +41,8 @@ if parts_are_slow:
     from thinwire.local_steps.join_protocol.rounds import slowdown as slow_rounds
 
     slowdown.MIN_SECONDS = 2.0
-    slowdown.MIN_REVIEWS = 2
-    slow_rounds.MIN_REVIEW_SECONDS = 1.0
+    slowdown.MIN_COMPARISONS = 2
+    slow_rounds.MIN_COMPARED_SECONDS = 1.0
 first = {name: each.clone() for name, each in model.state_dict().items()}
 
 

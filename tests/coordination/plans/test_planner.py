@@ -62,7 +62,7 @@ def test_another_ratio_needs_lasting_evidence_of_time_that_matters() -> None:
 def test_a_plan_that_cannot_change_keeps_the_speeds_for_the_advice(unit) -> None:
     first = Assignment.of([Plan.of_all(unit, (1, 1))])
     after = after_round(first, {0: 1.0, 1: 4.0}, work_of(unit), unread=())
-    assert (after.plans, after.review.speeds) == (first.plans, (1.0, 0.25))
+    assert (after.plans, after.balance.speeds) == (first.plans, (1.0, 0.25))
 
 
 @pytest.mark.parametrize("unit", UNITS)

@@ -4,7 +4,7 @@
 reports has arrived, and a machine that does not report has left. The writer of a round's manifest
 calls `replan`, and all other machines read the result from the manifest.
 
-A *review* compares the newest plan with the best plan for the measured speeds.
+A plan's *balance* says how much faster the best plan for the measured speeds would be.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Reports = Mapping[int, StepReport]
 """The step reports of one round, keyed by machine number."""
 
 
-class Review(NamedTuple):
+class Balance(NamedTuple):
     """The result of comparing the newest plan with the best plan for the measured speeds.
 
     Args:
@@ -72,13 +72,13 @@ class Assignment(NamedTuple):
         awaited: the machines that a round waits for, unless their heartbeats say otherwise.
         slow_rounds: for each machine, the number of consecutive rounds in which it was too slow
             for any step ratio.
-        review: the review of the newest plan.
+        balance: the balance of the newest plan.
     """
 
     plans: tuple[Plan, ...]
     awaited: tuple[int, ...]
     slow_rounds: tuple[int, ...] = ()
-    review: Review = Review()
+    balance: Balance = Balance()
 
     @staticmethod
     def of(plans: Sequence[Plan]) -> Assignment:
@@ -116,8 +116,8 @@ class Assignment(NamedTuple):
         if rest is None:  # An earlier release stored only the plans.
             return Assignment.of(later)
         awaited, slow_rounds, (streak, is_balanced, speeds, speedup) = rest
-        review = Review(ImbalanceStreak(*streak), is_balanced, tuple(speeds), speedup)
-        return Assignment(tuple(later), tuple(awaited), tuple(slow_rounds), review)
+        balance = Balance(ImbalanceStreak(*streak), is_balanced, tuple(speeds), speedup)
+        return Assignment(tuple(later), tuple(awaited), tuple(slow_rounds), balance)
 
 
 def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assignment:
@@ -134,15 +134,15 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
     if plan.splits_steps and work.cut.unit == "batch":
         return before  # A later training of the script cannot be split.
     if plan.splits_steps:
-        review = _review_of_split_steps(before, reports, work.cut, H)
+        balance = _balance_of_split_steps(before, reports, work.cut, H)
     else:
-        review = _review_of_whole_steps(before, reports, work, H)
+        balance = _balance_of_whole_steps(before, reports, work, H)
     plans = before.plans
-    if (next_plan := _next_plan(plan, review, reports, work)) is not None:
+    if (next_plan := _next_plan(plan, balance, reports, work)) is not None:
         plans = (*plans, next_plan)
-        review = Review()
+        balance = Balance()
     slow_rounds = _slow_rounds(plans[-1], before.slow_rounds, reports)
-    return Assignment(plans, _awaited(plans, slow_rounds, reports), slow_rounds, review)
+    return Assignment(plans, _awaited(plans, slow_rounds, reports), slow_rounds, balance)
 
 
 def only_among(
@@ -186,12 +186,12 @@ def after_trial(before: Assignment, reports: Reports, work: Workload) -> Assignm
 # Speeds.
 
 
-def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: int) -> Review:
-    """Returns the review of a plan that splits each step, after a round of H steps.
+def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: int) -> Balance:
+    """Returns the balance of a plan that splits each step, after a round of H steps.
 
-    The review is empty if a machine with a share has no step time under the newest plan. If the
-    user has set the machines' speeds, the plan counts as balanced. The review includes the measured
-    speeds only once the imbalance has lasted long enough to justify new shares.
+    The balance is empty if a machine with a share has no step time under the newest plan. If the
+    user has set the machines' speeds, the plan counts as balanced. The measured speeds are included
+    only once the imbalance has lasted long enough to justify new shares.
     """
     plan = before.newest
     whole_steps = []
@@ -200,31 +200,33 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
         is_timed = report.seconds > 0 and report.plan == plan.number
         is_timed &= bool(share) or plan.how != FEWER
         if share and not is_timed:
-            return Review()
+            return Balance()
         whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
     if any(report.speed for report in reports.values()):
-        return Review(is_balanced=True)
+        return Balance(is_balanced=True)
     speeds = relative_speeds(whole_steps)
     current_time = step_time(cut.sizes(plan.shares), speeds)
     speedup = current_time / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
     has_equal_shares = len(set(plan.shares) - {0}) == 1
     if speedup < (MIN_SPEEDUP if has_equal_shares else MIN_REFINEMENT):
-        return Review(is_balanced=True)
-    streak = before.review.streak.after(H * min(whole_steps) * current_time, speedup)
+        return Balance(is_balanced=True)
+    streak = before.balance.streak.after(H * min(whole_steps) * current_time, speedup)
     is_small = speedup < MIN_SPEEDUP
     if is_small:
         # The more plans a run has had, the longer a small gain must last, so shapes rarely change.
         is_proven = streak.rounds >= MIN_ROUNDS * (1 + plan.number)
     else:
         is_proven = streak.is_enough_for(speedup)
-    return Review(streak, is_small, tuple(speeds) if is_proven else (), speedup)
+    return Balance(streak, is_small, tuple(speeds) if is_proven else (), speedup)
 
 
-def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload, H: int) -> Review:
+def _balance_of_whole_steps(
+    before: Assignment, reports: Reports, work: Workload, H: int
+) -> Balance:
     steps = before.newest.shares
     seconds = [reports.get(m, StepReport()).seconds if n else math.inf for m, n in enumerate(steps)]
     if not min(seconds) > 0:
-        return Review()  # A machine is absent, or has not measured its steps yet.
+        return Balance()  # A machine is absent, or has not measured its steps yet.
     speeds = relative_speeds(seconds)
     best = step_ratio_for(speeds, work)
     current_time = max(relative_times(steps, speeds))
@@ -233,14 +235,14 @@ def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload,
         relative_epoch_time(steps, speeds, work) / relative_epoch_time(best, speeds, work),
     )
     if speedup < MIN_SPEEDUP:
-        return Review(is_balanced=True)
-    streak = before.review.streak.after(H * min(seconds) * current_time, speedup)
+        return Balance(is_balanced=True)
+    streak = before.balance.streak.after(H * min(seconds) * current_time, speedup)
     is_lockstep = max(steps) == 1 and not work.has_shards and _can_change(reports)
     if is_lockstep and speedup < LARGE_SPEEDUP_IN_LOCKSTEP:
         is_proven = streak.rounds >= MIN_ROUNDS and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
     else:
         is_proven = streak.is_enough_for(speedup)
-    return Review(streak, False, tuple(speeds) if is_proven else (), speedup)
+    return Balance(streak, False, tuple(speeds) if is_proven else (), speedup)
 
 
 def _can_change(reports: Reports) -> bool:
@@ -250,7 +252,7 @@ def _can_change(reports: Reports) -> bool:
 # The next plan.
 
 
-def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> Plan | None:
+def _next_plan(plan: Plan, balance: Balance, reports: Reports, work: Workload) -> Plan | None:
     """Returns a new plan if the machines or their speeds have changed; None if `plan` stays."""
     has_user_speeds = any(report.speed for report in reports.values())
     has_same_machines = {*plan.active_machines} <= reports.keys() <= {*plan.members}
@@ -260,8 +262,8 @@ def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> 
         shares = _shares_for(plan, _speeds_of_members(plan, reports), work)
         members = tuple(reports)
         source = "typed" if has_user_speeds else ""
-    elif review.speeds and _can_change(reports):
-        shares = _shares_for(plan, review.speeds, work)
+    elif balance.speeds and _can_change(reports):
+        shares = _shares_for(plan, balance.speeds, work)
         members = plan.members
         source = "measured"
     else:

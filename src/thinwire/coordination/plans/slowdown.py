@@ -3,8 +3,6 @@
 Synchronous steps and local steps follow the same rule. A lasting `Slowdown` is only a suspicion,
 since the time of a smaller group is an estimate. So that group takes some steps, and the other
 machines stand by only if `is_faster` holds for their measured time.
-
-A *review* is one comparison of the group's step time with the step time of the fastest machine.
 """
 
 from __future__ import annotations
@@ -21,8 +19,8 @@ from thinwire.coordination.plans.ratio import relative_speeds
 MIN_SLOWDOWN = 1.02
 """A group counts as slower than one machine if its steps take longer by more than this factor."""
 MIN_SECONDS = 30.0
-MIN_REVIEWS = 4
-"""A group must be slower in `MIN_REVIEWS` consecutive reviews that cover at least `MIN_SECONDS`."""
+MIN_COMPARISONS = 4
+"""A group must be slower than its fastest machine this many times in a row, over `MIN_SECONDS`."""
 MIN_ESTIMATED_GAIN = 1.1
 """A smaller group is tried only if it promises this speedup over one machine."""
 MIN_TRIAL_COST = 6.0
@@ -47,32 +45,32 @@ class Slowdown(NamedTuple):
     """The evidence that a group is slower than one machine.
 
     Args:
-        reviews: the number of consecutive reviews that have found the group slower.
-        seconds: the total duration of the steps that those reviews cover.
-        period: the group's seconds per step at the latest review.
+        comparisons: the number of consecutive comparisons that have found the group slower.
+        seconds: the total duration of the steps that those comparisons cover.
+        period: the group's seconds per step at the latest comparison.
         alone: the seconds per step on the fastest machine alone.
     """
 
-    reviews: int = 0
+    comparisons: int = 0
     seconds: float = 0.0
     period: float = 0.0
     alone: float = 0.0
 
     def after(self, steps: float, period: float, alone: float) -> Slowdown:
-        """Returns the evidence after another review, `steps` steps after the previous review."""
+        """Returns the evidence after another comparison, which covers `steps` steps."""
         if not is_faster(alone, period):
             return Slowdown()
-        return Slowdown(self.reviews + 1, self.seconds + steps * period, period, alone)
+        return Slowdown(self.comparisons + 1, self.seconds + steps * period, period, alone)
 
     @property
     def is_proven(self) -> bool:
         """Whether the slowdown has lasted long enough to act on it."""
-        return self.reviews >= MIN_REVIEWS and self.seconds >= MIN_SECONDS
+        return self.comparisons >= MIN_COMPARISONS and self.seconds >= MIN_SECONDS
 
     @property
     def cost_of_trial(self) -> float:
         """The seconds that the run would lose by finding the same slowdown again."""
-        lost = self.seconds * (1 - self.alone / self.period) if self.reviews else 0.0
+        lost = self.seconds * (1 - self.alone / self.period) if self.comparisons else 0.0
         return max(MIN_TRIAL_COST, lost)
 
     def machines_to_keep(self, subsets: Iterable[Subset], reports: Reports) -> list[int]:

@@ -144,7 +144,7 @@ class Forecaster:
         cost = rest.rounds * median_low(self._host_costs) / step_seconds
         return rest._replace(coding=max(0.0, rest.coding + cost))
 
-    def review(self, now: Situation, seconds_so_far: float) -> None:
+    def revise(self, now: Situation, seconds_so_far: float) -> None:
         """Logs a forecast if there is none yet, or the last one was wrong."""
         self._time_round(now, seconds_so_far)
         is_split = self._baseline.whole_seconds is not None

@@ -376,7 +376,7 @@ class Pacer:
         """Adopts the schedule with which the run begins."""
         self._adopted = stages
         self._follow(stages)
-        self._review_forecast(0)
+        self._revise_forecast(0)
 
     def proposal(self, noted: list[int], stages: Stages, round: int, first: int) -> Stage | None:
         """Returns the stage of H="auto" from round `first` on; None to keep the previous stage.
@@ -420,7 +420,7 @@ class Pacer:
         if stage is not None:
             self._follow(stages.then([stage]))
         if is_auto:
-            self._review_forecast(round)
+            self._revise_forecast(round)
 
     def adopt(self, chosen: list[list[int]]) -> None:
         """Adopts the schedule that the group has chosen."""
@@ -511,7 +511,7 @@ class Pacer:
                 stage.first, stage.H, overlap, limit, step, cost.coding * step, cost.slow * step,
             )  # fmt: skip
 
-    def _review_forecast(self, round: int) -> None:
+    def _revise_forecast(self, round: int) -> None:
         worker = self._worker
         members = worker.members
         times = self._agreed
@@ -529,7 +529,7 @@ class Pacer:
             self._forecaster = Forecaster(self._route, rival, self.baseline)
         run = self._run(times, times.position)
         now = Situation(stages, round, budget, run, times.step / 1e6, -times.minus_alone / 1e6)
-        self._forecaster.review(now, self._now() - self._created)
+        self._forecaster.revise(now, self._now() - self._created)
 
 
 def route_of(worker: Worker, kind: RouteKind, left_out: int = 0) -> Route:

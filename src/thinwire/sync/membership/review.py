@@ -22,7 +22,7 @@ from typing import NamedTuple
 from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS, TRIAL
 from thinwire.coordination.plans.planner import (
     Assignment,
-    Review,
+    Balance,
     after_trial,
     only_among,
     replan,
@@ -248,7 +248,7 @@ class Reviewer:
         # Evidence for other shares is noise unless one machine stays the slowest. Several slow
         # machines may take turns in that, so only a pair is judged.
         if has_equal_shares and len(reports) == 2 and not is_same:
-            assignment = assignment._replace(review=Review())
+            assignment = assignment._replace(balance=Balance())
         return replan(assignment, reports, workload, H=steps)
 
     def _search(

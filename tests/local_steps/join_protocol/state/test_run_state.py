@@ -6,7 +6,7 @@ from dataclasses import fields
 from thinwire.algorithm.waits import Wait
 from thinwire.cli.join.heartbeat import Heartbeat
 from thinwire.coordination.plans.plan import Plan
-from thinwire.coordination.plans.planner import Assignment, Review
+from thinwire.coordination.plans.planner import Assignment, Balance
 from thinwire.coordination.plans.streak import ImbalanceStreak
 from thinwire.coordination.state.phases import Phase
 from thinwire.local_steps.join_protocol.state.run_state import MostAdvanced, RunState
@@ -21,9 +21,9 @@ from thinwire.local_steps.store_rounds.metadata import (
 
 def test_the_other_ranks_get_every_field_of_the_run_state_with_its_type() -> None:
     plans = Plan.of_all("sample", (1, 1)), Plan("sample", (3, 1), (0, 1), "measured", 2, 5, 1)
-    review = Review(ImbalanceStreak(2, 70), True, (1.0, 0.3), 1.2)
+    balance = Balance(ImbalanceStreak(2, 70), True, (1.0, 0.3), 1.2)
     state = RunState(
-        Assignment(plans, (0,), (0, 3), review),
+        Assignment(plans, (0,), (0, 3), balance),
         "name", True, MostAdvanced(1, 80, [0.1, None]), Wait(0.1, 1e-6), [[3, 8, 4, 0]], 9,
         True, Phase(1, 2, 3, 1, [0]), True, [2], {2: 40}, [1], True, True, "same batches",
         40, 7, True, True, True, 32, True, True, True,

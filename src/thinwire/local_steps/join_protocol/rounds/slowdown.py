@@ -4,7 +4,7 @@ Every machine times the rounds by its own clock, and the writer of a manifest ac
 evidence, so manifests store nothing but the new plan. Synchronous steps use the same rules.
 The class has no clock and no store.
 
-A *review* compares the run's step time, over one or more rounds, with a single machine's time.
+Each comparison of the run's step time with a single machine's time covers one or more rounds.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from thinwire.coordination.plans.timer import MIN_STEPS
 from thinwire.local_steps.join_protocol.state.run_state import Metadata
 from thinwire.local_steps.runtime.pacer import NUMBERS, Times
 
-MIN_REVIEW_SECONDS = 5.0
+MIN_COMPARED_SECONDS = 5.0
 """Shorter rounds are judged together, since their durations vary."""
 UNTIMED_ROUNDS = 3
-"""The approximate number of unreviewed rounds in a trial, during which machines join and leave."""
+"""The approximate number of untimed rounds in a trial, during which machines join and leave."""
 KEEPS_MACHINES = (
     "All machines train on, since one has --sync updates, --H or another option for local steps, "
     "several optimizers, several ranks and a script whose end is unknown or near, or a launcher "
@@ -72,10 +72,10 @@ class SlowRounds:
         self.is_harmed: Callable[[], bool] = lambda: False
         self.retry_at = -math.inf
         self._slowdown = Slowdown()
-        # The start of the present review, and the number of the plan that it measures.
-        self._review_start: Clock | None = None
+        # The start of the present comparison, and the number of the plan that it measures.
+        self._comparison_start: Clock | None = None
         self._plan = -1
-        # The metadata of the machines with a share, and the steps of a round, at the last review.
+        # At the last comparison: the metadata of the machines with a share, and a round's steps.
         self._active_metadata: Metadata = {}
         self._round_steps = 1
         self._last_step = 0
@@ -108,17 +108,17 @@ class SlowRounds:
         round_steps = round_start.steps - self._last_step
         self._last_step = round_start.steps
         if is_disturbed or not (is_complete and is_timed and whole_step_seconds):
-            self._review_start = None
+            self._comparison_start = None
             return
         if plan.number != self._plan:
             self._plan = plan.number
             self._slowdown = Slowdown()
-            self._review_start = None
-        since = self._review_start = self._review_start or round_start
+            self._comparison_start = None
+        since = self._comparison_start = self._comparison_start or round_start
         steps, seconds = _elapsed(since, round_start)
-        if steps < 1 or seconds < MIN_REVIEW_SECONDS:
+        if steps < 1 or seconds < MIN_COMPARED_SECONDS:
             return
-        self._review_start = round_start
+        self._comparison_start = round_start
         self._active_metadata = active
         self._round_steps = max(1, round_steps)
         self._slowdown = self._slowdown.after(steps, seconds / steps, min(whole_step_seconds))
@@ -136,7 +136,7 @@ class SlowRounds:
             self._trial = trial._replace(start=round_start)
             return
         steps, seconds = _elapsed(trial.start, round_start)
-        if steps < MIN_STEPS or seconds < MIN_REVIEW_SECONDS:
+        if steps < MIN_STEPS or seconds < MIN_COMPARED_SECONDS:
             return
         self._trial = None
         if not is_faster(seconds / steps, trial.period):
@@ -186,7 +186,7 @@ class SlowRounds:
         if self.is_harmed():
             self.retry_at = math.inf
             log_warning("whole-steps", HARMED, min(plan.active_machines))
-        elif self._slowdown.reviews:
+        elif self._slowdown.comparisons:
             self._trial = _Trial(self._slowdown.period)
             self._warn(who_trains(plan.active_machines, self._active_metadata))
         self._slowdown = Slowdown()

@@ -234,7 +234,7 @@ class SplitSteps:
         # After the shares change, most of the steps in a forecast must be from the new plan.
         new_steps = sum(step.plan == plan.number for step in times.steps)
         is_steady = not plan.number or new_steps > KEPT_STEPS / 2
-        is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
+        is_settled = assignment.balance.is_balanced and is_steady and len(plan.members) > 1
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
         if not self._splitter.plain_steps:  # Steps taken alone do not show what a newcomer adds.
             baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)

@@ -2,8 +2,7 @@
 
 With sharded data, a slower machine takes fewer steps per round. The *step ratio* is the number of
 steps that each machine takes in the same time, and the run's *plan* sets it. The *leader* here is
-the optimizer whose rounds choose the plans. The *review* is the planner's comparison of a plan with
-the measured speeds.
+the optimizer whose rounds choose the plans.
 """
 
 from __future__ import annotations
@@ -351,22 +350,22 @@ class StepCounter:
 
     def _check_step_ratio(self, old_plan: Plan, assignment: Assignment) -> None:
         """Caches this machine's speed if a plan has proved wrong; warns if it cannot change."""
-        review = assignment.review
+        balance = assignment.balance
         plan = assignment.newest
         self._rounds_seen += 1
         has_changed = plan.number > old_plan.number and plan.how == "measured"
-        if review.speeds or has_changed:
+        if balance.speeds or has_changed:
             self._next_cache_round = min(self._next_cache_round, self._rounds_seen)
         seconds = self._protocol.metadata.report.seconds
         if seconds and (has_changed or self._rounds_seen >= self._next_cache_round):
             self._next_cache_round = 2 * self._rounds_seen
             cache_step_time(seconds)
-        is_lasting = review.speeds and review.streak.rounds >= MIN_ROUNDS
+        is_lasting = balance.speeds and balance.streak.rounds >= MIN_ROUNDS
         is_new = not self._data.has_suggested_speeds
-        if is_lasting and is_new and review.speedup >= MIN_SPEEDUP_TO_WARN:
+        if is_lasting and is_new and balance.speedup >= MIN_SPEEDUP_TO_WARN:
             self._data.has_suggested_speeds = True
             reason = self._why_plan_is_fixed() or "Another machine's script prevents a new plan"
-            log_wrong_ratio(plan, review.speeds, review.speedup, reason)
+            log_wrong_ratio(plan, balance.speeds, balance.speedup, reason)
 
     def check_checkpoint(self, saved: list[int]) -> None:
         """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
