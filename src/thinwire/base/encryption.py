@@ -87,8 +87,8 @@ class SharedKey:
             )
         self.name, self.random = name, random
         self.secret = secret
-        self._of_places = _derived(secret, b"", b"thinwire place")
-        self._fingerprint = _derived(secret, b"", b"thinwire fingerprint")[:FINGERPRINT]
+        self._of_places = self.derive(b"thinwire place")
+        self._fingerprint = self.derive(b"thinwire fingerprint")[:FINGERPRINT]
         self.fingerprint = self._fingerprint.hex()
 
     def __repr__(self) -> str:
@@ -107,7 +107,7 @@ class SharedKey:
         sealed, random = room[len(head) :], self.random(SECRET)
         sealed[:FINGERPRINT], sealed[_RANDOM] = self._fingerprint, random
         sealed[_TAG] = self._tag(random, place)
-        cipher, plain = self.cipher(random), memoryview(data)
+        cipher, plain = self._cipher(random), memoryview(data)
         for nonce, at, to in _pieces(len(data)):
             cipher.encrypt_into(nonce, plain[at], None, sealed[to])
         return room
@@ -129,7 +129,7 @@ class SharedKey:
         n = _decrypted_size(len(sealed))
         room = _room(n + LINE)
         room = room[-aligned % LINE :][:n]
-        cipher, view = self.cipher(random), memoryview(sealed)
+        cipher, view = self._cipher(random), memoryview(sealed)
         try:
             for nonce, to, at in _pieces(n):
                 cipher.decrypt_into(nonce, view[at], None, room[to])
@@ -166,11 +166,14 @@ class SharedKey:
     def _tag(self, random: bytes, place: bytes) -> bytes:
         return hmac.digest(self._of_places, random + place, "sha256")
 
-    def cipher(self, random: bytes, use: bytes = b"thinwire frame") -> AESGCM:
-        """Returns a cipher whose key belongs to these random bytes and this use alone."""
+    def derive(self, use: bytes) -> bytes:
+        """Returns 32 secret bytes that belong to this key and this use alone."""
+        return _derived(self.secret, b"", use)
+
+    def _cipher(self, random: bytes) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        return AESGCM(_derived(self.secret, random, use))
+        return AESGCM(_derived(self.secret, random, b"thinwire frame"))
 
 
 def _derived(secret: bytes, salt: bytes, info: bytes) -> bytes:

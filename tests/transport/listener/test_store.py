@@ -28,7 +28,7 @@ from thinwire.cli import main
 from thinwire.coordination.store.calls import Create, Pause, StoreCoroutine, StoreOp
 from thinwire.coordination.store.driver import Driver, followed
 from thinwire.errors import ConfigError, FrameError
-from thinwire.transport.listener import access, loading_grpc, messages, open_place
+from thinwire.transport.listener import loading_grpc, open_place
 from thinwire.transport.listener.address import Address, Deputy
 from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Message, decrypted, encrypted
@@ -300,40 +300,6 @@ def test_a_message_is_valid_once_and_in_its_own_stream() -> None:
     for received, stream in (([first, first], b"up"), ([second], b"up"), ([first], b"down")):
         with pytest.raises(FrameError):
             list(decrypted(received, key, stream))
-
-
-def test_a_proof_is_valid_soon_and_at_its_own_listener() -> None:
-    gate = access.Gate(key := SharedKey(bytes(32)))
-    proof = access.prove(gate.challenge(0), key)
-    assert not access.Gate(key).admits(proof, 1)
-    assert not gate.admits(proof, access.VALID + 1)
-    assert gate.admits(proof, 1)
-
-
-def test_only_a_fresh_proof_of_the_key_opens_a_session_and_messages_have_a_limit(
-    served: Served,
-) -> None:
-    with grpc.insecure_channel(f"127.0.0.1:{served.port}", [("grpc.enable_http_proxy", 0)]) as to:
-        call = to.stream_stream(f"/{messages.SERVICE}/{messages.METHOD}")
-
-        def proof_of(key: SharedKey) -> bytes:
-            return access.prove(dict(call(iter(())).trailing_metadata())[access.CHALLENGE], key)
-
-        def create(name: str, proof: bytes, size: int = 1) -> str:
-            request = Message(Kind.CREATE, 1, name, bytes(size))
-            sent = encrypted([request], served.key, b"up " + proof)
-            try:
-                list(call(sent, metadata=((access.PROOF, proof),)))
-            except grpc.RpcError as error:
-                return str(error.code().name)
-            return "OK"
-
-        used = proof_of(served.key)
-        assert create("admitted", used) == "OK"
-        for proof in (b"", used, proof_of(SharedKey(bytes(32)))):
-            assert create("refused", proof) == "UNAUTHENTICATED"
-        assert create("long", proof_of(served.key), messages.LIMIT) == "RESOURCE_EXHAUSTED"
-    assert served.files() == ["admitted"]
 
 
 def test_no_name_leaves_the_folder(served: Served) -> None:

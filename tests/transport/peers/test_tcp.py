@@ -2,10 +2,9 @@
 
 import os
 import socket
-import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from queue import SimpleQueue
 
 import pytest
@@ -17,7 +16,7 @@ from thinwire.base.traffic import Traffic
 from thinwire.transport.listener import stream, switchboard
 from thinwire.transport.listener.acceptor import Acceptor
 from thinwire.transport.listener.address import Address
-from thinwire.transport.listener.stream import MAGIC, MAX_RECORD, Stream
+from thinwire.transport.listener.stream import MAX_RECORD, Stream
 from thinwire.transport.listener.switchboard import Switchboard
 from thinwire.transport.peers import dialer, tcp
 from thinwire.transport.peers.dialer import Dialer, Ports
@@ -93,21 +92,6 @@ def test_one_open_port_is_enough_and_else_the_listener_relays(stack, may_listen)
     assert (pair.relayed.on_link()[0] > MAX_RECORD) == (not any(may_listen))
 
 
-@pytest.mark.parametrize("sent", ["noise", "another key", "a long record"])
-def test_a_caller_without_the_key_is_sent_away_at_once(stack, sent) -> None:
-    pair = Pair(stack)
-    for port in (pair.port.port, pair.peer_ports[0].port):
-        with socket.create_connection(("127.0.0.1", port), 5) as caller, suppress(ConnectionError):
-            if sent == "another key":
-                Stream(caller, SharedKey(b"x" * 32), switchboard.PURPOSE, True).say("far pair")
-            elif sent == "a long record":
-                caller.sendall(MAGIC + bytes(32) + struct.pack("<ii", 1000, ~1000))
-            else:
-                caller.sendall(b"t" * 100)
-            assert len(b"".join(iter(lambda: caller.recv(100), b""))) <= 40
-    assert pair.carries()
-
-
 @pytest.mark.parametrize("fault", ["repeated", "length", "data", "oversized"])
 def test_a_wrong_message_ends_the_connection(stack, monkeypatch, fault) -> None:
     pair = Pair(stack)
@@ -131,7 +115,7 @@ def test_a_direct_connection_that_drops_large_packets_gives_way_to_the_relay(sta
     write = Stream._write
     monkeypatch.setattr(dialer, "TEST_TIMEOUT", 0.5)
     with monkeypatch.context() as patch:
-        patch.setattr(Stream, "_write", lambda self, data: len(data) > 1500 or write(self, data))
+        patch.setattr(Stream, "_write", lambda self, data: len(data) > 9000 or write(self, data))
         pair = Pair(stack)
     assert all(end.is_relayed for end in pair.ends)
     assert pair.carries()

@@ -4,7 +4,7 @@ messages.py defines the messages, and access.py decides who may connect. listene
 store.py is the client, which uses connection.py, and answers most calls from the names in view.py.
 
 switchboard.py shares that port with the connections between training processes, whose encryption
-is in stream.py.
+is in stream.py. Both kinds of connection begin with the TLS login of login.py.
 
 A *session* is one client's authenticated stream of messages, which uses one or more TCP connections
 (*lanes*). A client *follows* a folder by subscribing to its changes, and keeps the folder's names

@@ -1,60 +1,80 @@
-"""Authenticates sessions: a client proves that it has the key before any message is read.
+"""Carries a login in gRPC's headers, so that a client has logged in before any message is read.
 
-The listener refuses a client's first call, and returns a challenge. The second call carries that
-challenge, encrypted, as the proof. Both travel in gRPC's headers, whose size is limited, whereas a
-whole message is held in memory before gRPC checks its size. The proof contains random bytes from
-both sides, and identifies the session.
+A client's first call has the hello of login.py. The listener refuses that call, and returns its
+reply and a ticket. The second call has the ticket and the proof, and becomes a lane of a session.
+Headers have a limited size, whereas gRPC holds a whole message in memory before it checks its size.
 """
 
 from __future__ import annotations
 
-import hmac
 import os
-import struct
+import re
 import threading
+from typing import NamedTuple
 
 from thinwire.base.encryption import SharedKey
-from thinwire.errors import FrameError
+from thinwire.transport.listener.login import Admission, ServerLogin, credentials_of
 
-CHALLENGE, PROOF, FINGERPRINT = "challenge-bin", "proof-bin", "fingerprint"
-"""The names of the headers."""
-VALID = 60.0
-"""Seconds in which a challenge must be answered."""
-_PROOF_CONTEXT = b"port proof"
-_ISSUED = struct.Struct("<d16s")
+HELLO, REPLY, PROOF = "hello-bin", "reply-bin", "proof-bin"
+TICKET, FINGERPRINT = "ticket-bin", "fingerprint"
+"""The names of the headers. The fingerprint of the listener's key serves only error messages."""
+MAX_PENDING = 512
+"""The maximum number of logins that wait for their proof. A further one displaces the oldest."""
+_PURPOSE = re.compile(r"lane (\d) of (\d), (own|far)")
 
 
-def prove(challenge: bytes, key: SharedKey) -> bytes:
-    """Returns the answer to a challenge."""
-    return bytes(key.encrypt(challenge, _PROOF_CONTEXT))
+class Lane(NamedTuple):
+    """One connection of a session, as its client describes it in the login.
+
+    Args:
+        secret: the session's secret, which is the same in all its lanes.
+        number: the lane's index in the session.
+        lanes: the number of lanes in the session.
+        is_own: whether the client runs on the listener's machine.
+    """
+
+    secret: bytes
+    number: int
+    lanes: int
+    is_own: bool
+
+    def admission(self) -> Admission:
+        """Returns what the client sends in this lane's login."""
+        side = "own" if self.is_own else "far"
+        return Admission(self.secret, f"lane {self.number} of {self.lanes}, {side}")
+
+    @staticmethod
+    def of(admission: Admission) -> Lane:
+        """Inverts `admission`; raises a ConnectionError if the login has another purpose."""
+        match = _PURPOSE.fullmatch(admission.purpose)
+        if match is None:
+            raise ConnectionError("the login was not meant for a listener's store")
+        return Lane(admission.secret, int(match[1]), int(match[2]), match[3] == "own")
 
 
 class Gate:
-    """Issues challenges and checks proofs. It keeps no state for a caller without the key."""
+    """Holds the listener's side of each login between the client's two calls."""
 
     def __init__(self, key: SharedKey) -> None:
-        self._key, self._secret = key, os.urandom(32)
-        self._used: dict[bytes, float] = {}
+        credentials_of(key)  # If this fails, the listener must not open its port.
+        self._key = key
+        self._pending: dict[bytes, ServerLogin] = {}
         self._lock = threading.Lock()
 
-    def challenge(self, now: float) -> bytes:
-        """Returns a new challenge."""
-        return self._signed(_ISSUED.pack(now, os.urandom(16)))
-
-    def admits(self, proof: bytes, now: float) -> bool:
-        """Returns whether `proof` is the first answer to a recent challenge from this gate."""
-        try:
-            challenge = bytes(self._key.decrypt(proof, _PROOF_CONTEXT))
-        except FrameError:
-            return False
-        if not hmac.compare_digest(challenge, self._signed(challenge[: _ISSUED.size])):
-            return False
+    def answer(self, hello: bytes) -> tuple[bytes, bytes]:
+        """Returns a ticket and the reply to a hello; raises a ConnectionError if it is invalid."""
+        login = ServerLogin(self._key, hello)
+        ticket = os.urandom(16)
         with self._lock:
-            if challenge in self._used or now - _ISSUED.unpack_from(challenge)[0] > VALID:
-                return False
-            self._used = {c: t for c, t in self._used.items() if now - t <= 2 * VALID}
-            self._used[challenge] = now
-        return True
+            self._pending[ticket] = login
+            if len(self._pending) > MAX_PENDING:
+                del self._pending[next(iter(self._pending))]
+        return ticket, login.reply
 
-    def _signed(self, issued: bytes) -> bytes:
-        return issued + hmac.digest(self._secret, issued, "sha256")
+    def admit(self, ticket: bytes, proof: bytes) -> Lane:
+        """Completes a ticket's login, at most once; raises a ConnectionError if that fails."""
+        with self._lock:
+            login = self._pending.pop(ticket, None)
+        if login is None:
+            raise ConnectionError("the listener does not know this login")
+        return Lane.of(login.admit(proof))

@@ -13,15 +13,16 @@ from itertools import count
 
 import grpc
 
-from thinwire.base.encryption import SharedKey
+from thinwire.base.encryption import SECRET, SharedKey
 from thinwire.base.forks import left_to_parent
 from thinwire.base.network import is_loopback, is_own
 from thinwire.base.text import brief
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
-from thinwire.transport.listener.access import CHALLENGE, FINGERPRINT, PROOF, prove
+from thinwire.transport.listener.access import FINGERPRINT, HELLO, PROOF, REPLY, TICKET, Lane
 from thinwire.transport.listener.address import Address
-from thinwire.transport.listener.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
+from thinwire.transport.listener.lanes import Turns, in_turn
+from thinwire.transport.listener.login import ClientLogin, OtherKey
 from thinwire.transport.listener.messages import (
     METHOD,
     OPTIONS,
@@ -108,34 +109,34 @@ class Connection:
             left_to_parent(grpc.insecure_channel(target, options)) for _ in range(lanes)
         ]
         methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
+        secret = key.random(SECRET)
         try:
-            refused_calls = [
-                left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods
+            logins = [ClientLogin(key) for _ in methods]
+            first_calls = [
+                left_to_parent(call(iter(()), SILENCE / 2, metadata=((HELLO, login.hello),)))
+                for call, login in zip(methods, logins, strict=True)
             ]
-            proofs = [prove(self._challenge(refused, key), key) for refused in refused_calls]
+            proofs = [
+                self._prove(key, logins[n], first_calls[n], Lane(secret, n, lanes, traffic is None))
+                for n in range(lanes)
+            ]
         except BaseException:
             self._close_channels()
             raise
         self._traffic = traffic or Traffic()
         outgoing = counted(self._outbox, self._traffic.send)
-        self._turns = Turns(encrypted(outgoing, key, b"up " + b"".join(proofs)), lanes)
-        self._calls, session = [], os.urandom(16)
-        for lane, call in enumerate(methods):
-            headers = (
-                (PROOF, proofs[lane]),
-                (SESSION, session),
-                (LANE, bytes([lane, lanes])),
-                (IS_OWN, bytes([traffic is None])),
-            )
-            self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
+        session_key = SharedKey(secret, "the session's key")
+        self._turns = Turns(encrypted(outgoing, session_key, b"up"), lanes)
+        self._calls = [
+            left_to_parent(call(self._turns.of(lane), metadata=proofs[lane]))
+            for lane, call in enumerate(methods)
+        ]
         self._last_message_at = start_time = time.monotonic()
-        received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
+        received = decrypted(in_turn(self._calls), session_key, b"down")
         self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
         self.receiver.start()
         try:
-            _, self._known_kinds = self.ask(
-                Kind.FOLLOW, address.folder, json.dumps(follow).encode()
-            )
+            self.ask(Kind.FOLLOW, address.folder, json.dumps(follow).encode())
         except BaseException:
             self.close()
             raise
@@ -148,7 +149,10 @@ class Connection:
         for channel in self._channels:
             channel.close()
 
-    def _challenge(self, refused: grpc.Call, key: SharedKey) -> bytes:
+    def _prove(
+        self, key: SharedKey, login: ClientLogin, refused: grpc.Call, lane: Lane
+    ) -> tuple[tuple[str, bytes], ...]:
+        """Waits for the end of a lane's first call, and returns the headers of its second."""
         has_ended = threading.Event()
         if refused.add_callback(has_ended.set):
             while refused.is_active() and not has_ended.wait(CHECK_INTERVAL):
@@ -160,15 +164,17 @@ class Connection:
                 f"{self._address.target} is not a listener of this thinwire release: check the "
                 "port, and install the same release on all machines"
             )
-        if CHALLENGE not in headers:
+        if REPLY not in headers or TICKET not in headers:
             raise ConnectionError(_reason(refused))
-        if (listener_fingerprint := headers.get(FINGERPRINT)) != key.fingerprint:
+        try:
+            proof = login.prove(headers[REPLY], lane.admission())
+        except OtherKey:
             raise ConfigError(
                 f"the listener at {self._address.target} has another key, fingerprint "
-                f"{brief(listener_fingerprint)}; {key.name} has {key.fingerprint!r}. Copy the "
+                f"{brief(headers.get(FINGERPRINT))}; {key.name} has {key.fingerprint!r}. Copy the "
                 "listener's key file to this machine, or use its current invitation"
-            )
-        return bytes(headers[CHALLENGE])
+            ) from None
+        return (TICKET, headers[TICKET]), (PROOF, proof)
 
     def seconds_unheard(self) -> float:
         """Returns the seconds since the listener's last message."""
@@ -205,7 +211,7 @@ class Connection:
 
     def mute(self, muted: Muted) -> None:
         """Tells the listener which objects not to push in this session."""
-        if muted != self._muted and Kind.MUTE in self._known_kinds:
+        if muted != self._muted:
             self._muted = muted
             # Queued as a transfer, since it must not come between the pieces of another request.
             stems = " ".join(muted.stems).encode()

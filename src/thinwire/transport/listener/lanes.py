@@ -11,10 +11,6 @@ from itertools import cycle
 from queue import SimpleQueue
 
 LANES = 4
-SESSION, LANE = "session-bin", "lane-bin"
-"""Header names: the random ID that a session's lanes share; a lane's index and the lane count."""
-IS_OWN = "own-bin"
-"""A header whose one byte says whether the client runs on the listener's own machine."""
 
 
 class Turns:

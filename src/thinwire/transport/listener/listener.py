@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -23,9 +22,9 @@ from thinwire.base.store import FolderStore
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
 from thinwire.transport.listener.acceptor import Acceptor
-from thinwire.transport.listener.access import CHALLENGE, FINGERPRINT, PROOF, VALID, Gate
+from thinwire.transport.listener.access import FINGERPRINT, HELLO, PROOF, REPLY, TICKET, Gate
 from thinwire.transport.listener.address import Address
-from thinwire.transport.listener.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
+from thinwire.transport.listener.lanes import Turns, in_turn
 from thinwire.transport.listener.messages import (
     ENVELOPE,
     METHOD,
@@ -43,6 +42,8 @@ from thinwire.transport.listener.switchboard import Switchboard
 
 CONNECTIONS = 512
 """The maximum number of simultaneous connections."""
+LANES_TIMEOUT = 60.0
+"""The seconds in which all lanes of a session must connect."""
 SERVING = (
     ("grpc.max_allowed_incoming_connections", CONNECTIONS),
     ("grpc.max_concurrent_streams", 2),
@@ -135,37 +136,48 @@ class Listener:
             acceptor.close()
 
     def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        headers, now = dict(context.invocation_metadata()), time.monotonic()
-        if not self._gate.admits(proof := headers.get(PROOF, b""), now):
-            context.set_trailing_metadata(
-                ((CHALLENGE, self._gate.challenge(now)), (FINGERPRINT, self._key.fingerprint))
-            )
-            context.set_code(grpc.StatusCode.UNAUTHENTICATED)
-            return iter(())
-        lane, lanes = headers.get(LANE, (0, 1))
-        traffic = Traffic() if headers.get(IS_OWN) == b"\1" else self._traffic
+        headers = dict(context.invocation_metadata())
+        try:
+            if HELLO in headers:
+                ticket, reply = self._gate.answer(headers[HELLO])
+                context.set_trailing_metadata(
+                    ((TICKET, ticket), (REPLY, reply), (FINGERPRINT, self._key.fingerprint))
+                )
+                return _refuse(context, "the login needs a proof")
+            lane = self._gate.admit(headers.get(TICKET, b""), headers.get(PROOF, b""))
+        except ConnectionError as error:
+            return _refuse(context, str(error))
+        traffic = Traffic() if lane.is_own else self._traffic
+        session_key = SharedKey(lane.secret, "the session's key")
         with self._lock:
             session = self._sessions.setdefault(
-                headers.get(SESSION, proof), _Session(self._folder, self._key, lanes, traffic)
+                lane.secret, _Session(self._folder, session_key, lane.lanes, traffic)
             )
-        return session.enter(lane, proof, received, context)
+        return session.enter(lane.number, received, context)
+
+
+def _refuse(context: grpc.ServicerContext, reason: str) -> Iterator[bytes]:
+    """Ends a call without reading any of its messages."""
+    context.set_code(grpc.StatusCode.UNAUTHENTICATED)
+    context.set_details(reason)
+    return iter(())
 
 
 class _Session:
-    """Serves one client, once all its lanes have connected."""
+    """Serves one client, once all its lanes have connected; `key` holds the login's secret."""
 
     def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int, traffic: Traffic) -> None:
         self._traffic = traffic
         self._folder, self._key, self._outbox = folder, key, Outbox()
-        self._lanes: dict[int, tuple[bytes, Iterator[bytes]]] = {}
-        self._lanes_connected = threading.Barrier(lanes, timeout=VALID)
+        self._lanes: dict[int, Iterator[bytes]] = {}
+        self._lanes_connected = threading.Barrier(lanes, timeout=LANES_TIMEOUT)
         self._turns = Turns(self._answers(), lanes)
 
     def enter(
-        self, lane: int, proof: bytes, received: Iterator[bytes], context: grpc.ServicerContext
+        self, lane: int, received: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
         """Adds a lane, and yields the messages that the lane carries to the client."""
-        self._lanes[lane] = proof, received
+        self._lanes[lane] = received
         if not context.add_callback(self._close):
             self._close()
         with suppress(threading.BrokenBarrierError):
@@ -173,12 +185,12 @@ class _Session:
             yield from self._turns.of(lane)
 
     def _answers(self) -> Iterator[bytes]:
-        proofs, received = zip(*(self._lanes[lane] for lane in sorted(self._lanes)), strict=True)
-        requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
+        received = [self._lanes[lane] for lane in sorted(self._lanes)]
+        requests = decrypted(in_turn(received), self._key, b"up")
         requests = counted(requests, self._traffic.receive)
         threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
         answers = counted(self._outbox, self._count_and_throttle)
-        yield from encrypted(answers, self._key, b"down " + b"".join(proofs))
+        yield from encrypted(answers, self._key, b"down")
 
     def _count_and_throttle(self, size: int) -> None:
         self._traffic.add(sent=ENVELOPE)  # `ServedFolder` counts the data.

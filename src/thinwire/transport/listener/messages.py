@@ -2,9 +2,9 @@
 
     kind (1 byte) | number (8 bytes) | name's length (2 bytes) | name | data (up to `PIECE` bytes)
 
-Each message is encrypted for its session, its direction and its position in the stream. So nobody
-without the key can forge, repeat, drop or reorder a message. Longer data is split into pieces,
-which travel in messages of kind MORE, except that the last piece has the real kind.
+Each message is encrypted with the secret of its session's login, for its direction and its position
+in the stream. So nobody else can forge, repeat, drop or reorder a message. Longer data is split
+into pieces, which travel in messages of kind MORE, except that the last piece has the real kind.
 
 A client numbers its requests 1, 2, 3, ..., and an answer has its request's number. The listener
 numbers the objects that it pushes unasked -1, -2, -3, ..., so the two sequences never collide.
@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from thinwire.base.encryption import SharedKey
 
-SERVICE, METHOD = "thinwire.Port1", "Session"
+SERVICE, METHOD = "thinwire.Port2", "Session"
 """A new message format gets a new service name, so that incompatible releases can be detected."""
 PIECE = 1 << 16
 """The maximum bytes of data in one message. This is unrelated to `is_piece`."""
@@ -55,7 +55,7 @@ class Kind(IntEnum):
     FOLLOW = 6
     FREE_BYTES = 13
     MUTE = 14
-    """A request without an answer. A listener that supports it says so in its answer to FOLLOW."""
+    """A request without an answer."""
     # Answers.
     YES = 7
     NO = 8
@@ -153,17 +153,17 @@ def pieces(message: Message) -> Iterator[Message]:
     return pieces_read(message, lambda low, high: data[low:high], len(data))
 
 
-def encrypted(messages: Iterable[Message], key: SharedKey, stream: bytes) -> Iterator[bytes]:
-    """Yields each message encrypted; `stream` identifies the session and the direction."""
+def encrypted(messages: Iterable[Message], key: SharedKey, direction: bytes) -> Iterator[bytes]:
+    """Yields each message encrypted with a session's key, for one direction of that session."""
     for count, (kind, number, name, data) in enumerate(messages):
         plain = b"".join((_HEAD.pack(kind, number, len(name)), name.encode("ascii"), data))
-        yield bytes(key.encrypt(plain, b"port %b %d" % (stream, count)))
+        yield bytes(key.encrypt(plain, b"port %b %d" % (direction, count)))
 
 
-def decrypted(received: Iterable[bytes], key: SharedKey, stream: bytes) -> Iterator[Message]:
+def decrypted(received: Iterable[bytes], key: SharedKey, direction: bytes) -> Iterator[Message]:
     """Yields the messages that were passed to `encrypted`; raises a FrameError on other input."""
     for count, ciphertext in enumerate(received):
-        plain = key.decrypt(ciphertext, b"port %b %d" % (stream, count))
+        plain = key.decrypt(ciphertext, b"port %b %d" % (direction, count))
         kind, number, length = _HEAD.unpack_from(plain)
         body = plain[_HEAD.size :]
         yield Message(Kind(kind), number, str(body[:length], "ascii"), body[length:])

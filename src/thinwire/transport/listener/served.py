@@ -99,7 +99,7 @@ class ServedFolder:
             client.outbox.transfer(pieces(yes._replace(data=names)))
         elif request.kind == Kind.FOLLOW:
             self._follow(client, name, Follow(*json.loads(bytes(request.data))))
-            client.outbox.send(yes._replace(data=bytes([Kind.MUTE])))
+            client.outbox.send(yes)
         elif request.kind == Kind.MUTE:
             client.muted = Muted(name, tuple(str(request.data, "ascii", "replace").split()))
         elif request.kind == Kind.FREE_BYTES:

@@ -1,12 +1,12 @@
 """Encrypted records on a TCP connection, between two holders of the run's key.
 
-    each side first    `MAGIC` 8 | random 32
+    each side first    `MAGIC` 8
+    then the login     three messages, each as: length 4 | its complement 4 | see login.py
     then records       length 4 | its complement 4 | AES-GCM of at most `MAX_RECORD` bytes
 
-Each direction has its own key, derived from the run's key, from the random bytes of both sides, and
-from the connection's purpose. A record's nonce is its number. So nobody without the key can forge,
-repeat, drop or reorder a record. A record's length is checked before its bytes are read.
-After every `KEY_BYTES` in one direction, both sides derive a fresh key for that direction.
+Each direction has its own key, derived from the login's secret. A record's nonce is its number. So
+nobody else can forge, repeat, drop or reorder a record. Each length is checked before the bytes are
+read. After every `KEY_BYTES` in one direction, both sides derive the next key for that direction.
 
 Nothing is read ahead, so another process can take over the socket between two records.
 """
@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
 from thinwire.transport.listener.address import Address
+from thinwire.transport.listener.login import MAX_MESSAGE, Admission, ClientLogin, ServerLogin
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-MAGIC = b"twPeers1"
+MAGIC = b"twPeers2"
 MAX_RECORD = 1 << 18
 MAX_WORD = 256
 """The maximum size in bytes of a record that is sent while a connection is being set up."""
@@ -45,8 +46,8 @@ class Stream:
     Args:
         connected: the connected socket, which has a timeout.
         key: the run's shared key.
-        purpose: a label from which the stream's keys are derived; both sides must pass the same.
-        is_first: True on exactly one side.
+        purpose: what the stream is for; both sides must pass the same.
+        is_first: True on exactly one side, which is the client of the login.
     """
 
     def __init__(
@@ -56,16 +57,10 @@ class Stream:
         # New memory for each record would cost more in page faults than its encryption.
         self._send_buffer = bytearray()
         self._receive_buffer = bytearray()
-        local_salt = key.random(SECRET)
-        self._write(memoryview(MAGIC + local_salt))
-        if self._read(len(MAGIC)) != MAGIC:
-            raise ConnectionError("the other side does not run this release of thinwire")
-        remote_salt = bytes(self._read(SECRET))
-        name = purpose.encode()
-        self._sending_keys = _ciphers(key, local_salt + remote_salt, b"%d %b" % (is_first, name))
-        self._receiving_keys = _ciphers(
-            key, remote_salt + local_salt, b"%d %b" % (not is_first, name)
-        )
+        log_in = self._log_in_as_client if is_first else self._log_in_as_server
+        stream_key = SharedKey(log_in(key, purpose))
+        self._sending_keys = _ciphers(stream_key, is_from_client=is_first)
+        self._receiving_keys = _ciphers(stream_key, is_from_client=not is_first)
         self._send_cipher = next(self._sending_keys)
         self._receive_cipher = next(self._receiving_keys)
         self._bytes_sent_with_key = 0
@@ -94,10 +89,7 @@ class Stream:
         """Decrypts the next record into the start of `buffer`, and returns the filled part."""
         from cryptography.exceptions import InvalidTag
 
-        limit = min(len(buffer), MAX_RECORD)
-        length, complement = _LENGTH.unpack(self._read(_LENGTH.size))
-        if length != ~complement or not 0 <= length <= limit:
-            raise ConnectionError(f"a record's length is damaged, or exceeds {limit:,} bytes")
+        length = self._read_length(min(len(buffer), MAX_RECORD))
         nonce = self._records_received.to_bytes(12, "little")
         self._records_received += 1
         try:
@@ -105,7 +97,7 @@ class Stream:
                 nonce, self._read(length + PIECE_TAG), None, buffer[:length]
             )
         except InvalidTag:
-            raise ConnectionError("a record was altered or repeated, or has another key") from None
+            raise ConnectionError("a record was altered or repeated") from None
         self._bytes_received_with_key += length + OVERHEAD
         if self._bytes_received_with_key >= KEY_BYTES:
             self._receive_cipher = next(self._receiving_keys)
@@ -119,6 +111,41 @@ class Stream:
     def hear(self) -> str:
         """Receives the text that the other side has passed to `say`."""
         return str(self.receive(memoryview(bytearray(MAX_WORD))), errors="replace")
+
+    def _log_in_as_client(self, key: SharedKey, purpose: str) -> bytes:
+        """Returns the login's secret."""
+        login = ClientLogin(key)
+        self._write(memoryview(MAGIC + _with_length(login.hello)))
+        self._read_magic()
+        secret = key.random(SECRET)
+        proof = login.prove(self._read_login_message(), Admission(secret, purpose))
+        self._write(memoryview(_with_length(proof)))
+        return secret
+
+    def _log_in_as_server(self, key: SharedKey, purpose: str) -> bytes:
+        """Returns the login's secret."""
+        self._write(memoryview(MAGIC))  # First, so that a client of another release learns of it.
+        self._read_magic()
+        login = ServerLogin(key, self._read_login_message())
+        self._write(memoryview(_with_length(login.reply)))
+        admission = login.admit(self._read_login_message())
+        if admission.purpose != purpose:
+            raise ConnectionError(f"a login for {admission.purpose!r} has arrived at {purpose!r}")
+        return admission.secret
+
+    def _read_magic(self) -> None:
+        if self._read(len(MAGIC)) != MAGIC:
+            raise ConnectionError("the other side does not run this release of thinwire")
+
+    def _read_login_message(self) -> bytes:
+        return bytes(self._read(self._read_length(MAX_MESSAGE)))
+
+    def _read_length(self, limit: int) -> int:
+        length: int
+        length, complement = _LENGTH.unpack(self._read(_LENGTH.size))
+        if length != ~complement or not 0 <= length <= limit:
+            raise ConnectionError(f"a record's length is damaged, or exceeds {limit:,} bytes")
+        return length
 
     def _write(self, data: memoryview) -> None:
         while data:
@@ -139,11 +166,16 @@ class Stream:
         return data
 
 
-def _ciphers(key: SharedKey, random: bytes, direction: bytes) -> Iterator[AESGCM]:
+def _with_length(message: bytes) -> bytes:
+    return _LENGTH.pack(len(message), ~len(message)) + message
+
+
+def _ciphers(stream_key: SharedKey, is_from_client: bool) -> Iterator[AESGCM]:
     """Yields the successive ciphers of one direction of a stream."""
-    yield key.cipher(random, b"thinwire stream %b" % direction)
-    for number in count(1):
-        yield key.cipher(random, b"thinwire renewal %d of stream %b" % (number, direction))
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    for number in count():
+        yield AESGCM(stream_key.derive(b"thinwire stream %d key %d" % (is_from_client, number)))
 
 
 def connect_to(address: Address, timeout: float) -> socket.socket:
