@@ -11,13 +11,15 @@ from thinwire.script.join_mode.split.methods import patch_scalars
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.watch.activity import Activity
 
 pytestmark = pytest.mark.usefixtures("plain_tensors")
+SIZES = WholeSizes(batch=12, dataset=120)
 LOOP = """
-total = 0
+total = seen = 0
 for _ in range(4):
-    watch.part_begins((x, y), 6)
+    watch.part_begins((x, y), 6, SIZES)
     out = model(x.view(x.size(0), -1))
     loss = F.cross_entropy(out, y)
     {}
@@ -50,7 +52,7 @@ SUMS_WITHOUT_GRAPH = [
 ]
 
 
-def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
+def warnings_of(monkeypatch, before, after, wrap=lambda model: model, file=None, end="") -> int:
     found = []
     monkeypatch.setattr(figures, "log_warning", lambda *args: found.append(args))
     monkeypatch.setattr(figures, "WATCHED_PARTS", 3)
@@ -59,8 +61,13 @@ def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
     names = {"torch": torch, "F": F, "x": torch.randn(6, 3), "y": torch.arange(6) % 2}
     names |= {"model": wrap(nn.Linear(3, 2)), "watch": figures.FigureWatch(activity, OtherParts())}
     names |= {"reads": LossReads(OtherParts(), lambda: None), "LossGraph": LossGraph}
+    names |= {"SIZES": SIZES}
     attributes = dict(vars(Tensor))
-    exec(LOOP.format(before, after), names)
+    source = LOOP.format(before, after) + end
+    if file is not None:
+        file.write_text(source)
+    names["data"] = torch.utils.data.TensorDataset(torch.zeros(SIZES.dataset))
+    exec(compile(source, str(file), "exec"), names)
     assert dict(vars(Tensor)) == attributes
     return len(found)
 
@@ -74,6 +81,30 @@ def test_only_a_figure_of_the_part_is_warned_of(line, order, monkeypatch) -> Non
 @pytest.mark.parametrize("line", SUMS_WITH_GRAPH + SUMS_WITHOUT_GRAPH)
 def test_a_sum_after_the_backward_pass_is_warned_of(line, monkeypatch) -> None:
     assert warnings_of(monkeypatch, "pass", line) == 1
+
+
+HITS = "seen += y.size(0); total += out.max(1)[1].eq(y).sum().item()"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "end", "is_wrong"),
+    [
+        ("pass", HITS, "print(100.0 * total / seen)", False),
+        ("size = x.shape[0]; noise = torch.randn(size)", "pass", "", False),
+        ("pass", "total += (out.argmax(1) == y).float().mean().item()", "total /= 4", False),
+        ("pass", HITS, "print(total / seen, len(data) / 12)", False),
+        ("pass", HITS, "print(total / len(data))", True),
+        ("pass", HITS, "n = len(data); total /= n", True),
+        ("pass", HITS, "print(total / (4 * 12))", True),
+        ("pass", HITS.replace("y.size(0)", "12; len(y)"), "print(total / seen)", True),
+        ("pass", "total += (out.argmax(1) == y).sum().item()", "print(total)", True),
+    ],
+)
+def test_a_loop_that_divides_by_its_own_count_is_not_warned(
+    before, after, end, is_wrong, monkeypatch, tmp_path
+) -> None:
+    file = tmp_path / "train.py"
+    assert warnings_of(monkeypatch, before, after, file=file, end=end) == is_wrong
 
 
 def test_the_loss_may_be_read_without_gradients(monkeypatch) -> None:
@@ -91,10 +122,10 @@ def test_a_count_is_seen_after_the_loss_has_become_the_whole_steps(monkeypatch) 
     activity = Activity(None)
     activity.has_new_optimizer = False
     watch = figures.FigureWatch(activity, OtherParts())
-    watch.part_begins((), 6)
+    watch.part_begins((), 6, SIZES)
     patch_scalars("item", lambda method, scalar: method(scalar))
     watch.part_ends()
-    watch.part_begins((), 6)
+    watch.part_begins((), 6, SIZES)
     watch.backward_ended()
     torch.count_nonzero(torch.ones(6)).item()
     watch.part_ends()

@@ -89,7 +89,8 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_diff
         assert "the loss does not shrink with the batch" in log, said
     else:
         assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
-        assert ("[inexact-split]" in log) == (script.figure != "mean"), said
+        if script.figure != "by its count":  # That is wrong only with a summed loss.
+            assert ("[inexact-split]" in log) == (script.figure != "mean"), said
 
 
 @pytest.mark.in_ci("1")

@@ -210,7 +210,7 @@ def loops_of_file(file: str) -> list[Loop]:
 def _loops_in(file: str) -> list[tuple[Loop, bool]]:
     """Returns a file's loops, the outer ones first, and whether each runs in a frame of its own."""
     loops: list[tuple[Loop, bool]] = []
-    for node in _parse_nodes("".join(linecache.getlines(file))):
+    for node in parse_nodes("".join(linecache.getlines(file))):
         if isinstance(node, Loop):
             loops.append((node, False))
         elif isinstance(node, ast.GeneratorExp | ast.ListComp | ast.SetComp | ast.DictComp):
@@ -221,7 +221,8 @@ def _loops_in(file: str) -> list[tuple[Loop, bool]]:
     return loops
 
 
-def _parse_nodes(source: str) -> list[ast.AST]:
+def parse_nodes(source: str) -> list[ast.AST]:
+    """Returns all nodes of a source text; none if it cannot be parsed."""
     with suppress(SyntaxError, ValueError, RecursionError, Warning):
         return list(ast.walk(ast.parse(source)))
     return []
@@ -319,7 +320,7 @@ def _comparisons(
 @functools.lru_cache(64)
 def _comparisons_in(code: CodeType) -> list[ast.Compare]:
     with suppress(OSError):
-        nodes = _parse_nodes(textwrap.dedent(inspect.getsource(code)))
+        nodes = parse_nodes(textwrap.dedent(inspect.getsource(code)))
         return [node for node in nodes if isinstance(node, ast.Compare)]
     return []
 

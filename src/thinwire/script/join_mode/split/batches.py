@@ -20,6 +20,7 @@ from thinwire.script.join_mode.split.counts import IGNORED_LABEL
 from thinwire.script.join_mode.split.coupling import BatchShape
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.splitter import StepSplitter
+from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.watch.content import tensors_of
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
@@ -138,7 +139,8 @@ class BatchCutter:
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
         if part.fraction < 1 and not self._is_trainer_loader:
-            self._splitter.watch_counts(batch, int(part.weight))
+            whole_sizes = WholeSizes(self._cut.items, self._role.size)
+            self._splitter.watch_counts(batch, int(part.weight), whole_sizes)
         return 0 if part.is_copy else int(part.weight)
 
     def pass_ends(self) -> None:

@@ -95,10 +95,14 @@ def is_used(name: str, node: ast.AST) -> bool:
     Example:
         >>> [is_used("n", ast.parse(each)) for each in ("a / max(n, 1)", "log(n)", "a / (9 + n)")]
         [False, False, True]
+        >>> [is_used("n", ast.parse(each)) for each in ("show('%d' % n)", "1000 % n")]
+        [False, True]
     """
     if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and ast.unparse(node) == name:
         return isinstance(node.ctx, ast.Load)
     if isinstance(node, ast.JoinedStr | ast.Return):
+        return False
+    if isinstance(node, ast.BinOp) and _is_text(node.left):  # As in "%d samples" % n.
         return False
     if isinstance(node, ast.Call) and SHOWS.search(ast.unparse(node.func).rpartition(".")[2]):
         return False
@@ -111,6 +115,10 @@ def is_used(name: str, node: ast.AST) -> bool:
     if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":
         return not isinstance(node.left, ast.Name) and is_used(name, node.left)
     return any(is_used(name, child) for child in ast.iter_child_nodes(node))
+
+
+def _is_text(node: ast.expr) -> bool:
+    return isinstance(node, ast.Constant) and isinstance(node.value, str)
 
 
 def _is_only(name: str, divisor: ast.expr) -> bool:

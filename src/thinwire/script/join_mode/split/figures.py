@@ -1,9 +1,10 @@
-"""Warns about a loop that computes a metric, such as a count of hits, from its part of a batch.
+"""Warns about a loop that may compare a count from its part of a batch with a whole size.
 
 No value of such a count is right for all scripts: some divide it by the number of samples that they
 have received, and others by the dataset's size. A Python number does not record its origin, so this
 module watches for reads of these values from tensors. It does so only during the first parts, and
-then removes its patches from `Tensor`.
+then removes its patches from `Tensor`. A loop that also counts its own samples gets no warning,
+unless whole_sizes.py finds a division by the size of the dataset or of a whole batch.
 
     after the backward pass    the size or the values of a tensor with a row for each sample,
                                or a sum over the samples that is no term of the loss
@@ -31,6 +32,7 @@ from thinwire.script.join_mode.split.reads import has_had_pass
 from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside, is_of_library
 from thinwire.script.join_mode.split.terms import Factor, LossGraph
 from thinwire.script.join_mode.split.values import SEARCHED_FRAMES
+from thinwire.script.join_mode.split.whole_sizes import WholeSizes, may_divide_by
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.content import tensors_of
 
@@ -119,13 +121,16 @@ class FigureWatch:
         self._sizes_read: dict[CodeType, tuple[int, str]] = {}
         self._counts: dict[str, int] = {}
         self._finding = ""
+        self._whole_sizes = WholeSizes()
+        self._counts_own_samples = False
+        self._has_summed_loss = False
 
     @property
     def is_over(self) -> bool:
         """Whether watching has ended."""
         return not self._parts_left
 
-    def part_begins(self, batch: Any, samples: int) -> None:
+    def part_begins(self, batch: Any, samples: int, whole_sizes: WholeSizes) -> None:
         """Starts to watch a part, before the script gets it."""
         if not self._parts_left:
             return
@@ -139,6 +144,7 @@ class FigureWatch:
             elif _ATTRIBUTES.get(watched.name) is not watched:
                 watched.install()  # reads.py overwrites some patches when other machines join.
         self._parts_left -= 1
+        self._whole_sizes = whole_sizes
         tokens = (tensor for tensor in tensors_of(batch) if not tensor.is_floating_point())
         self._lengths |= {samples, *(prod(t.shape[:2]) for t in tokens)}
         self._is_open = True
@@ -152,15 +158,23 @@ class FigureWatch:
         self._is_open = False
         # Only the first step shows whether the script gets the whole step's loss.
         if self._finding and self._watched and not self._activity.has_new_optimizer:
-            loss_phrases = WITH_WHOLE_LOSS if self._other_parts.losses != "none" else ("", "")
-            log_warning("inexact-split", PARTIAL_FIGURE, self._finding, *loss_phrases)
             self._parts_left = 0
+            if self._may_be_wrong():
+                loss_phrases = WITH_WHOLE_LOSS if self._other_parts.losses != "none" else ("", "")
+                log_warning("inexact-split", PARTIAL_FIGURE, self._finding, *loss_phrases)
         while self._watched and not self._parts_left:
             self._watched.pop().remove()
 
-    def loss_is_partial_sum(self) -> None:
-        """Records that the loss is a sum, of which the script sees only this machine's part."""
-        self._finding = self._finding or "the loss is a sum over a batch"
+    def _may_be_wrong(self) -> bool:
+        if self._has_summed_loss or not self._counts_own_samples:
+            return True
+        return may_divide_by(self._whole_sizes)
+
+    def loss_is_sum(self, is_partial: bool) -> None:
+        """Records that the loss is a sum, and whether the script sees only this machine's part."""
+        self._has_summed_loss = True
+        if is_partial:
+            self._finding = self._finding or "the loss is a sum over a batch"
 
     def backward_ended(self) -> None:
         """Checks whether the loop has stored a size, rather than only shaping a tensor with it."""
@@ -176,6 +190,7 @@ class FigureWatch:
                 variables = (name for name in counts if name in _variable_names(frame.f_code))
                 if any(counts[n] - self._counts.get(n, 0) == size for n in variables):
                     self._finding = self._finding or finding
+                    self._counts_own_samples = True
                 self._counts |= counts
 
     def _watch_sizes(self) -> None:
@@ -193,7 +208,7 @@ class FigureWatch:
         if frame.f_code.co_name == "forward" or is_of_library(frame, COUNT_THEIR_SAMPLES):
             self._ignored.add(frame.f_code)
             return
-        if not self._is_open or self._finding or current_thread() is not main_thread():
+        if not self._is_open or current_thread() is not main_thread():
             return
         is_metric = "metric" in str(frame.f_globals.get("__name__"))  # It may be an nn.Module.
         if self._activity.is_evaluating or (_is_inside_torch(frame) and not is_metric):
@@ -211,7 +226,8 @@ class FigureWatch:
         else:
             is_figure = True
         if is_figure:
-            self._finding = finding
+            self._finding = self._finding or finding
+            self._counts_own_samples |= name in (*SIZES, "mean")
 
     def _is_count(self, name: str, scalar: Tensor) -> bool:
         if scalar.dim():

@@ -42,6 +42,7 @@ from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import KnownTerms, LossGraph
 from thinwire.script.join_mode.split.values import LossValues
+from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import option_for_shards
@@ -333,8 +334,8 @@ class StepSplitter:
         if divisors.shares.is_ambiguous and is_first_rank():
             warn_once("inexact-split", OTHER_TERMS)
         has_own_loss = self.other_parts.losses == "none" and not self._activity.has_new_optimizer
-        if divisors.has_sum and is_part and has_own_loss:
-            self._figures.loss_is_partial_sum()
+        if divisors.has_sum and is_part:
+            self._figures.loss_is_sum(is_partial=has_own_loss)
 
     def _count_pass(self) -> None:
         place = self.parts[-1].place
@@ -421,14 +422,14 @@ class StepSplitter:
         fractions, *columns = zip(*rows, strict=True)
         return {n: weighted_mean(col, fractions) for n, col in zip(names, columns, strict=True)}
 
-    def watch_counts(self, batch: Any, samples: int) -> None:
+    def watch_counts(self, batch: Any, samples: int, whole_sizes: WholeSizes) -> None:
         """Passes a part to the checks for partial counts and metrics, before the script gets it."""
         if self._counts.is_over and self._figures.is_over:
             return
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
             log_warning("inexact-split", COUNTS_PARTS, name)
         if is_first_rank():
-            self._figures.part_begins(batch, samples)
+            self._figures.part_begins(batch, samples, whole_sizes)
 
     # Parts.
 

@@ -24,6 +24,7 @@ from thinwire.base.private_apis.python import loop_calls
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.counts import is_used
 from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.watch.content import samples_in
 from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
@@ -174,7 +175,9 @@ class LoopWindows:
                 break
             loader.end_of_dataloader = is_last and number == count
             if window.other_batches:
-                self._data.splitter.watch_counts(batch, samples_in(batch, role.batch_size))
+                samples = samples_in(batch, role.batch_size)
+                whole_sizes = WholeSizes(samples * len(batches), role.size)
+                self._data.splitter.watch_counts(batch, samples, whole_sizes)
             if self._check is not None:
                 self._check.watch_batch(batch)
             yield batch
