@@ -67,14 +67,14 @@ def read(split, source, expected, ahead, trains_after):
 
 
 @given(MACHINES, st.integers(0, 80), st.booleans(), st.integers(0, 8))
-def test_a_pass_that_does_not_train_gets_each_batch_once(machines, batches, expected, ahead):
+def test_a_sweep_that_does_not_train_gets_each_batch_once(machines, batches, expected, ahead):
     for split in splits(machines):
         found = read(split, iter(range(batches)), expected, ahead, None)
         assert (sorted(found) if expected else found) == list(range(batches))
 
 
 @given(st.integers(2, 4), st.integers(8, 80), st.booleans(), st.integers(0, 12))
-def test_a_pass_that_trains_has_its_length_however_far_workers_are_ahead(
+def test_a_sweep_that_trains_has_its_length_however_far_workers_are_ahead(
     N, batches, expected, ahead
 ):
     for split in (Shard(m, [1] * N) for m in range(N)):

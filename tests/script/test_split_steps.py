@@ -132,7 +132,7 @@ def test_a_script_without_a_loader_is_told_that_it_ends_no_sooner(tmp_path) -> N
 
 
 @pytest.mark.exhaustive
-def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
+def test_a_sweep_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     for seen in run.values(split_jobs.looks_like_training):
         assert sorted(chain(*seen)) == list(range(split_jobs.SIZE))

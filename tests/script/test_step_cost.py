@@ -90,5 +90,5 @@ def test_a_process_that_does_not_train_imports_no_kernels(tmp_path) -> None:
     env = os.environ | {"THINWIRE_RUN": options, "PYTHONPATH": f"{SOURCE}/script/startup"}
     program = "import sys, torch; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], env=env, text=True).split()
-    assert "thinwire.script.join_mode.data.passes" in modules
+    assert "thinwire.script.join_mode.data.sweeps" in modules
     assert "thinwire.kernels" not in modules

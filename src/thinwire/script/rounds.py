@@ -190,7 +190,7 @@ class ScriptRounds(HookedRounds):
 
     @property
     def has_epochs(self) -> bool:
-        """False if this rank guesses that the script's passes iterate over a single rollout."""
+        """False if this rank guesses that the script's sweeps iterate over a single rollout."""
         return not self.evaluation.rollouts.have_trained
 
     @property

@@ -33,8 +33,8 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.group import Group, Share
 
 Loader = TypeVar("Loader")
-PASSES = 4
-"""How often a worker with a name reads a stream; it keeps another part in each pass."""
+SWEEPS = 4
+"""How often a worker with a name reads a stream; it keeps another part in each sweep."""
 LISTED = 1 << 24
 """The most batches whose indices are held in memory; longer samplers are read like streams."""
 
@@ -127,12 +127,12 @@ class Reordered:
 
     def _ordered(self) -> Iterable[Any]:
         name, rank, N = self._share
-        for turn in range(PASSES if rank is None else N):
+        for turn in range(SWEEPS if rank is None else N):
             if rank is not None:
                 yield from islice(self.source, (rank + turn) % N, None, N)
                 continue
             draws = random.Random(name)
-            yield from (item for item in self.source if draws.randrange(PASSES) == turn)
+            yield from (item for item in self.source if draws.randrange(SWEEPS) == turn)
 
 
 class Sized(Reordered):

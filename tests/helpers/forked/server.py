@@ -31,7 +31,7 @@ from thinwire.script.startup import thinwire_startup
 
 ALWAYS = (
     "torch._dynamo", "torch.distributed.run", "thinwire.local_steps.optimizer",
-    "thinwire.script.join_mode.world", "thinwire.script.join_mode.data.passes",
+    "thinwire.script.join_mode.world", "thinwire.script.join_mode.data.sweeps",
     "thinwire.script.ddp_mode.world", "thinwire.sync.connect.run", "thinwire._api",
 )  # fmt: skip
 

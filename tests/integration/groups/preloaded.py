@@ -16,7 +16,7 @@ with suppress(ImportError):
 with suppress(ImportError):
     import thinwire.hub.client
 import thinwire.local_steps.store_rounds
-import thinwire.script.join_mode.data.passes
+import thinwire.script.join_mode.data.sweeps
 import thinwire.script.join_mode.world
 import thinwire.snapshots.keeper
 from tests.integration.groups import (

@@ -690,7 +690,7 @@ def without_collectives() -> Iterator[None]:
 
 
 class _WatchedSampler:
-    """Wraps a loader's batch sampler; the callbacks of `watch_loaders` give length and passes."""
+    """Wraps a loader's batch sampler; the callbacks of `watch_loaders` give length and sweeps."""
 
     def __init__(
         self, loader: Any, source: Any, length: Callable[..., int], begin: Callable[..., Any]
@@ -763,17 +763,17 @@ def restorer_of_loaders() -> Callable[[], None]:
 
 
 def has_persistent_workers(loader: object) -> bool:
-    """Returns whether a loader keeps the workers of an earlier pass."""
+    """Returns whether a loader keeps the workers of an earlier sweep."""
     return getattr(loader, "_iterator", None) is not None
 
 
 def end_persistent_workers(loader: Any) -> None:
-    """Drops a loader's persistent workers, so that its next pass begins like its first."""
+    """Drops a loader's persistent workers, so that its next sweep begins like its first."""
     loader._iterator = None
 
 
 def cut_streams() -> None:
-    """Lets each `watch_loaders` pass over an `IterableDataset` pick samples by its `selection`."""
+    """Lets each `watch_loaders` sweep over an `IterableDataset` pick samples by its `selection`."""
     loaders: Any = torch.utils.data.dataloader
     iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "split a stream")
     next_index = TORCH.need(iterator, "_next_index", "split a stream")
@@ -843,12 +843,12 @@ def has_compiled() -> bool:
     return "torch._inductor.compile_fx" in sys.modules
 
 
-def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) -> None:
+def watch_loaders(length: Callable[..., int], begin_sweep: Callable[..., Any]) -> None:
     """Patches `DataLoader`, and subclasses with their own iterators, to intercept their data.
 
     Args:
         length: like `MachineData.length`, for loaders with a sampler.
-        begin_pass: given a loader, its source and the batches to skip, returns a `LoaderPass`.
+        begin_sweep: given a loader, its source and the batches to skip, returns a `LoaderSweep`.
     """
     loaders: Any = torch.utils.data.dataloader
     indices = TORCH.need(loaders.DataLoader, "_index_sampler", "shard the data").fget
@@ -863,17 +863,17 @@ def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) ->
 
     def sampler(loader: Any) -> Any:
         source = indices(loader)
-        return source if is_stream(loader) else _WatchedSampler(loader, source, length, begin_pass)
+        return source if is_stream(loader) else _WatchedSampler(loader, source, length, begin_sweep)
 
-    def pass_of(self: Any) -> Any:
+    def sweep_of(self: Any) -> Any:
         return self._thinwire_stream or getattr(self._index_sampler, "begun", None)
 
     def begin(self: Any, loader: Any) -> None:
         batches = _RawBatches(self, take)
-        self._thinwire_stream = begin_pass(loader, batches) if is_stream(loader) else None
+        self._thinwire_stream = begin_sweep(loader, batches) if is_stream(loader) else None
         init(self, loader)
         starting.stream = None if loader.num_workers else self._thinwire_stream
-        if (begun := pass_of(self)) is not None:
+        if (begun := sweep_of(self)) is not None:
             self._base_seed = begun.worker_base_seed(self._base_seed, loader.generator is not None)
 
     def start_dataset(*args: Any, **kwargs: Any) -> Any:
@@ -884,11 +884,11 @@ def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) ->
 
     def begin_again(self: Any, loader: Any, first_iter: bool = False) -> None:
         if is_stream(loader) and not first_iter:  # Persistent workers keep their iterator.
-            self._thinwire_stream = begin_pass(loader, _RawBatches(self, take))
+            self._thinwire_stream = begin_sweep(loader, _RawBatches(self, take))
         reset(self, loader, first_iter)
 
     def fetch(self: Any) -> Any:
-        begun = pass_of(self)
+        begun = sweep_of(self)
         return take(self) if begun is None else begun.fetch(functools.partial(take, self))
 
     loaders.DataLoader._index_sampler = property(sampler)
@@ -900,7 +900,7 @@ def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) ->
     """Makes the iterator of each `DataLoader` load its batches by `fetch(count, load_next)`.
 
     Args:
-        new_count: returns the counter of a new pass, given the pass's length, or 0 if unknown.
+        new_count: returns the counter of a new sweep, given the sweep's length, or 0 if unknown.
         fetch: returns the next batch, given the counter and a function that loads it.
     """
     iterator = TORCH.need(torch.utils.data.dataloader, "_BaseDataLoaderIter", "find epochs")

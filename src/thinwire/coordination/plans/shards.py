@@ -1,6 +1,6 @@
-"""Shards the batches of a pass over a loader, so that all machines finish the pass together.
+"""Shards the batches of a sweep over a loader, so that all machines finish the sweep together.
 
-A pass is read in groups of consecutive batches. Each machine takes its shard of each group, and the
+A sweep is read in groups of consecutive batches. Each machine takes its shard of each group, and the
 last group is padded. So every machine reads the source up to the same point, and the source needs
 no length.
 """
@@ -132,7 +132,7 @@ class Shard:
         return indices
 
     def batch_indices(self, batches: int, drop_last: bool = False) -> list[int]:
-        """Returns the indices of this machine's batches in a pass of this unsharded length."""
+        """Returns the indices of this machine's batches in a sweep of this unsharded length."""
         period = self.batches_per_group
         full_groups, rest = divmod(batches, period)
         in_full_group = self.indices_in_group(period)
@@ -140,13 +140,13 @@ class Shard:
         indices = [group * period + n for group in range(full_groups) for n in in_full_group]
         return indices + [full_groups * period + n for n in in_last_group]
 
-    def length(self, batches: int, drop_last: bool = False, starts_pass: bool = True) -> int:
+    def length(self, batches: int, drop_last: bool = False, starts_sweep: bool = True) -> int:
         """Returns `len(self.batch_indices(...))` without building the list, which may be too large.
 
-        `starts_pass` is False if other batches of the same pass have come before these.
+        `starts_sweep` is False if other batches of the same sweep have come before these.
         """
         full_groups, rest = divmod(batches, self.batches_per_group)
-        is_only = starts_pass and not full_groups
+        is_only = starts_sweep and not full_groups
         in_last_group = self.indices_in_last_group(rest, drop_last, is_only)
         return full_groups * len(self.indices_in_group(self.batches_per_group)) + len(in_last_group)
 
@@ -190,7 +190,7 @@ def shards_by_start(split: Shard, plans: tuple[Plan, ...], epoch: int) -> dict[i
 def shard_lengths(
     splits: dict[int, Shard], batches: int, drop_last: bool
 ) -> Iterator[tuple[Shard, int]]:
-    """Yields each shard from `shards_by_start` with its length, given the pass's full length.
+    """Yields each shard from `shards_by_start` with its length, given the sweep's full length.
 
     Example:
         >>> plans = Plan("batch", (1, 1), (0, 1)), Plan("batch", (4, 1), (0, 1), at=10)
@@ -200,4 +200,4 @@ def shard_lengths(
     ends = [*splits, batches][1:]
     for (start, shard), end in zip(splits.items(), ends, strict=True):
         unsharded = max(0, min(end, batches) - start)
-        yield shard, shard.length(unsharded, drop_last, starts_pass=start == 0)
+        yield shard, shard.length(unsharded, drop_last, starts_sweep=start == 0)

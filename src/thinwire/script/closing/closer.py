@@ -65,7 +65,7 @@ class Closer:
         rounds: the optimizer's rounds.
         index: the optimizer's index among the optimizers of its DDP wrapper.
         made_at: the call stack at which the script created the optimizer. Loops around that place
-            belong to a sweep, and not to this training.
+            belong to a hyperparameter search, and not to this training.
         backward_at: returns the call stack at which the last backward pass began.
 
     Attributes:
@@ -79,7 +79,7 @@ class Closer:
         self._rounds = rounds
         self._keeper = rounds.state_keeper
         self._backward_at = backward_at
-        self._sweep_loops = {running.loop for running in loops_at(made_at)}
+        self._search_loops = {running.loop for running in loops_at(made_at)}
         self._creating_code = [code for code, _, _ in made_at]
         self._epoch = EpochProgress()
         self._plan = LoopPlan()
@@ -148,9 +148,9 @@ class Closer:
     def _loop_of_training(self) -> RunningLoop | None:
         """Returns the loop whose end is the end of the training."""
         training_loops = [
-            running for running in self._loops if running.loop not in self._sweep_loops
+            running for running in self._loops if running.loop not in self._search_loops
         ]
-        # Inside a sweep, a function with a single loop may train just one of several stages.
+        # Inside a hyperparameter search, a function with a single loop may train just one of several stages.
         is_whole = len(training_loops) > 1 or any(
             running.code in self._creating_code for running in training_loops
         )
@@ -180,7 +180,7 @@ class Closer:
         must_look = must_look or (ends_epoch and self._plan.may_end_with_epoch)
         is_noticed_late = isinstance(rounds.inner, ManualSteps) and not epoch.has_loader
         if must_look and not (is_noticed_late or self._keeper.has_trainer()):
-            loops: set[Loop] = {running.loop for running in self._loops} - self._sweep_loops
+            loops: set[Loop] = {running.loop for running in self._loops} - self._search_loops
             planned = self._plan.look(loops, rounds.script_steps, epoch.batches)
         ends_epoch = ends_epoch or (planned.epoch and not epoch.has_loader)
         if not (ends_epoch or planned.training):

@@ -15,10 +15,10 @@ skipped those batches in order to resume."""
 
 @dataclass(eq=False)
 class BatchCount:
-    """How far the script has read in one pass over a loader.
+    """How far the script has read in one sweep over a loader.
 
     Args:
-        total: the number of batches in the pass; 0 while it is unknown.
+        total: the number of batches in the sweep; 0 while it is unknown.
         fetched: the number of batches that the script has received.
         is_exhausted: whether the script has asked for a batch after the last one.
     """
@@ -32,9 +32,9 @@ class Fetches:
     """Counts the batches of all loaders in this process.
 
     Attributes:
-        latest: the pass that has yielded the most recent batch.
+        latest: the sweep that has yielded the most recent batch.
         before_fetch: callbacks that run before each batch is loaded.
-        on_exhausted: callbacks that are called with each pass that has run to its end.
+        on_exhausted: callbacks that are called with each sweep that has run to its end.
     """
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Fetches:
         self._is_fetching = False
 
     def fetch(self, count: BatchCount, load_next: Callable[[], Any]) -> Any:
-        """Returns the next batch of a pass, and counts it."""
+        """Returns the next batch of a sweep, and counts it."""
         # A thread reads ahead by any number of batches, and a dataset may read other loaders.
         if self._is_fetching or current_thread() is not main_thread():
             return load_next()
@@ -112,8 +112,8 @@ class EpochProgress:
         return math.ceil(self._count.total / self.batches_per_step) if self._count else 0
 
     def stepped(self, latest: BatchCount | None) -> None:
-        """Counts a step. `latest` is the pass that has yielded the most recent batch."""
-        # A pass that has ended before any step was an evaluation.
+        """Counts a step. `latest` is the sweep that has yielded the most recent batch."""
+        # A sweep that has ended before any step was an evaluation.
         if latest is not None and latest is not self._count and not latest.is_exhausted:
             self._count = latest
             self._steps = 0
@@ -134,7 +134,7 @@ class EpochProgress:
         self._trained = count.fetched - (self._prefetched or 0)
 
     def exhausted(self, count: BatchCount) -> bool:
-        """Records that a pass has run to its end, and returns whether it is the training epoch."""
+        """Records that a sweep has run to its end, and returns whether it is the training epoch."""
         if count is self._count and not self._prefetched:
             self._trained = count.total  # The last batches may be too few for a step.
         return count is self._count

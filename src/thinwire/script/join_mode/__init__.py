@@ -5,7 +5,7 @@ Each module or subpackage imports only those listed above it:
     launcher.py   the channel to the machine's launcher
     watch/        what the script is doing: training or evaluating, and with which loader
     split/        how the script's steps can be split, and this machine's part of a batch
-    data/         the passes over the script's loaders, which are split or sharded
+    data/         the sweeps over the script's loaders, which are split or sharded
     process/      this process as a machine: its options, its store, and the start of its run
     progress/     reports the script's steps, losses and signals to the launcher
     optimizers/   each optimizer's steps, alone or with rounds
@@ -19,7 +19,7 @@ Every process of a command imports the first four, so they import nothing heavy.
 Terms that these modules share:
 
     rank        one process of a machine; in round metadata, a machine's number
-    pass        one iteration over a loader, or a backward pass
+    sweep       one iteration over a loader, from `iter(loader)` to its end, whether it trains or not
     sharded     each machine trains on different batches, and takes whole steps on them
     split       all machines read the same batches, and each computes a *part* of every step
     cut         what a split step divides: the samples of a batch, or the micro-batches

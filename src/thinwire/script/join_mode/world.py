@@ -191,7 +191,9 @@ class JoinedWorld(World):
     def _mode_is_train(self, module: nn.Module) -> None:
         """Ends an evaluation during training, if the script calls `train()` on a whole model."""
         if module in self._activity.models:
-            is_mid_epoch = any(open_pass.saved_position() for open_pass in self._data.open_passes())
+            is_mid_epoch = any(
+                open_sweep.saved_position() for open_sweep in self._data.open_sweeps()
+            )
             if is_mid_epoch or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.resume_per_machine_rng()
 

@@ -309,7 +309,7 @@ def install_join_mode() -> None:
         held_output()
     native.accept_stop()
     ON_CONNECT.append(_Patches.turn_off)
-    # The trainings of a sweep that sets no seed must not all be the same.
+    # The trainings of a hyperparameter search that sets no seed must not all be the same.
     earlier = last_finished(launcher_channel())
     trainings = earlier.number + 1 if earlier else 0
     seed = set_default_seed(command_options()["join"]["seed"] + trainings)
@@ -403,11 +403,11 @@ def _params_in(optimizer: Any) -> list[Any]:
 
 def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""
-    from thinwire.script.join_mode.data.passes import begin_pass
     from thinwire.script.join_mode.data.subclasses import counted, visible_length
+    from thinwire.script.join_mode.data.sweeps import begin_sweep
 
     ON_CONNECT.append(restorer_of_loaders())
-    watch_loaders(data.length, functools.partial(begin_pass, data))
+    watch_loaders(data.length, functools.partial(begin_sweep, data))
     if data.wants_split:
         cut_streams()
     seen_classes: set[type] = set()

@@ -40,7 +40,7 @@ def demo(
     seed: Annotated[
         int, typer.Option(min=0, help="Seed of the data split, the model and the order of images.")
     ] = 0,
-    epochs: Annotated[int, typer.Option(min=1, help="Passes over the training images.")] = 30,
+    epochs: Annotated[int, typer.Option(min=1, help="The number of epochs to train.")] = 30,
     preset: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="Compare DDP with this preset instead; may be repeated."),
@@ -119,7 +119,7 @@ def compare(
     Args:
         N: workers.
         seed: of the split, the model, the order and the compressors.
-        epochs: passes over the training images.
+        epochs: the number of epochs to train.
         presets: compared with DDP, or none for the demo's own methods.
         run: logs every worker's epochs.
         link: that all traffic is held to; None for this machine's own speed.

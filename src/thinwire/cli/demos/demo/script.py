@@ -69,7 +69,7 @@ class Result(NamedTuple):
 
 
 def demo_lan(
-    epochs: Annotated[int, typer.Option(min=1, help="Passes over the training images.")] = 10,
+    epochs: Annotated[int, typer.Option(min=1, help="The number of epochs to train.")] = 10,
     link: Annotated[
         str, typer.Option(metavar="RATE", help="The speed of the link, such as 1gbit.")
     ] = DEFAULT_LINK,

@@ -77,8 +77,8 @@ class DataPosition(NamedTuple):
         size: the length of the dataset.
         classes: a checksum of the dataset's class names.
         batch_size: the loader's batch size.
-        epoch: the number of training passes before this one.
-        steps: the steps in this pass, as the fastest machine counts them; -1 if it was resumed.
+        epoch: the number of training sweeps before this one.
+        steps: the steps in this sweep, as the fastest machine counts them; -1 if it was resumed.
         group: the index of the group of batches that the latest batch belongs to.
         head_checksum: a checksum of that group's first sample; 0 if there is none.
     """
@@ -92,8 +92,8 @@ class DataPosition(NamedTuple):
     head_checksum: int
 
 
-class OpenPass(Protocol):
-    """The interface of a `LoaderPass` for other modules; that class documents each member."""
+class OpenSweep(Protocol):
+    """The interface of a `LoaderSweep` for other modules; that class documents each member."""
 
     role: LoaderRole
     trains: bool
@@ -101,7 +101,7 @@ class OpenPass(Protocol):
     cut: Cut | None
     order_of_files: Callable[[], list[int]]
 
-    def is_training_pass(self) -> bool | None: ...
+    def is_training_sweep(self) -> bool | None: ...
 
     def cut_anew(self) -> None: ...
 
@@ -171,18 +171,18 @@ class MachineData:
         splitter: gives this machine its part of each step, if a loader is split.
         splits_steps: whether the most recent training loader is split.
         samples_trained: the samples that this machine has trained on since the count was reset.
-        completed_epochs: the number of training passes that have run to their end.
+        completed_epochs: the number of training sweeps that have run to their end.
         sharded_loaders: the newest role of each sharded or split loader, by its source line.
-        latest_training_pass: a weak reference to the pass that yielded the last training batch.
-        drawing_pass: a weak reference to the open pass whose source may draw from the script's RNG.
-        last_passes: for each loader's role, a weak reference to its most recent pass.
+        latest_training_sweep: a weak reference to the sweep that yielded the last training batch.
+        drawing_sweep: a weak reference to the open sweep whose source may draw from the script's RNG.
+        last_sweeps: for each loader's role, a weak reference to its most recent sweep.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
         probes: for each source line whose loader is sharded, a probe of its first dataset.
         first_digest: the digest of the last batch that was loaded before the first backward pass.
         digests: the digests of the first training batches, until a round sends them.
         absent_machines: the machines that had stopped as of the last round.
-        shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
+        shard_rotations: the `Shard.turn` of each loader's last training sweep, by source line.
         first_shapes: the machines' shapes for which the initial plan is chosen.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
@@ -195,7 +195,7 @@ class MachineData:
         last_step: the step at which the trainer ends; 0 if unknown.
         leader_stepped_at: the step count at the last step of the optimizer that chooses the plans.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
-        on_epoch_end: callbacks that get each sharded training pass that has run to its end.
+        on_epoch_end: callbacks that get each sharded training sweep that has run to its end.
     """
 
     def __init__(
@@ -225,7 +225,7 @@ class MachineData:
         self.leader_stepped_at = 0
         self.has_suggested_speeds = False
         self.counts_epochs: bool | None = None
-        self.on_epoch_end: list[Callable[[OpenPass], None]] = []
+        self.on_epoch_end: list[Callable[[OpenSweep], None]] = []
         self.sharding_enabled = sharding_enabled and machines > 1
         self.activity = Activity(RNGSwitcher(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
@@ -249,9 +249,9 @@ class MachineData:
         self.digests: list[int] = []
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}
-        self.latest_training_pass: Callable[[], OpenPass | None] = lambda: None
-        self.drawing_pass: Callable[[], OpenPass | None] = lambda: None
-        self.last_passes: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
+        self.latest_training_sweep: Callable[[], OpenSweep | None] = lambda: None
+        self.drawing_sweep: Callable[[], OpenSweep | None] = lambda: None
+        self.last_sweeps: WeakKeyDictionary[LoaderRole, Callable[[], OpenSweep | None]] = (
             WeakKeyDictionary()
         )
         self._loader_depth = _LoaderDepth()
@@ -335,8 +335,8 @@ class MachineData:
             log_fallback(self.step_sampler.cut.reason, self.machines)
 
     def _cut_anew(self) -> None:
-        for open_pass in self.open_passes():
-            open_pass.cut_anew()
+        for open_sweep in self.open_sweeps():
+            open_sweep.cut_anew()
 
     def follow_cut(self, cut: Cut | None) -> None:
         """Adopts a cut of the training loader that differs from the run's initial cut."""
@@ -350,7 +350,7 @@ class MachineData:
     def training_begins(self) -> None:
         """Exchanges shapes with the other machines, and ignores a loader wrongly taken to train."""
         guess = self.roles.likeliest_training_loader()
-        has_fed = any(role.trains is not False for role in self.last_passes)
+        has_fed = any(role.trains is not False for role in self.last_sweeps)
         # A script may warm up on made-up data, before it reads a loader that shuffles.
         is_wrong = guess is not None and not (has_fed or guess.shuffles or guess.declared)
         is_first = self.activity.counts.backward and not self.activity.counts.steps
@@ -410,8 +410,8 @@ class MachineData:
 
     def batches_of_epoch(self) -> tuple[int, int] | None:
         """Returns the remaining and the total batches of the epoch that trains, if there is one."""
-        latest_pass = self.latest_training_pass()
-        return latest_pass.remaining_and_total() if latest_pass else None
+        latest_sweep = self.latest_training_sweep()
+        return latest_sweep.remaining_and_total() if latest_sweep else None
 
     @property
     def plans(self) -> list[Plan]:
@@ -432,7 +432,7 @@ class MachineData:
     @property
     def shards_all_loaders(self) -> bool:
         """Whether every loader that has fed training is sharded."""
-        return self.sharding_enabled and not any(role.stays_unsharded for role in self.last_passes)
+        return self.sharding_enabled and not any(role.stays_unsharded for role in self.last_sweeps)
 
     def current_shard(self, role: LoaderRole) -> Shard:
         """Returns this machine's shard of a loader under the current plan."""
@@ -491,8 +491,8 @@ class MachineData:
             batches = full_length()
         if self.sharding_enabled and not self.is_nested:
             role = self.roles.of(loader)
-            open_pass = self.last_passes[role]() if role in self.last_passes else None
-            trains = None if open_pass is None else open_pass.is_training_pass()
+            open_sweep = self.last_sweeps[role]() if role in self.last_sweeps else None
+            trains = None if open_sweep is None else open_sweep.is_training_sweep()
             may_train = self.roles.should_shard_length(role, trains)
             if may_train and self._keeps_length(role):
                 if role.assigned_batches and purpose_of_length(role) == "mean":
@@ -501,8 +501,8 @@ class MachineData:
                 purpose = "count" if self.roles.declared_accumulation else purpose_of_length(role)
                 if purpose == "count":
                     self.has_promised_length = True
-                if open_pass is not None and trains:
-                    epoch = open_pass.epoch
+                if open_sweep is not None and trains:
+                    epoch = open_sweep.epoch
                 elif purpose == "mean":  # The mean is over the epoch that has just ended.
                     epoch = self.activity.epochs - 1
                 else:
@@ -534,14 +534,14 @@ class MachineData:
                 draw_epoch(loader, to_its_end=role.prefetches_last_batch or loader.num_workers > 0)
             self.activity.on_epoch_begin()
 
-    def open_passes(self) -> list[OpenPass]:
-        """Returns the most recent pass of each loader, if the script still holds its iterator."""
-        passes = (reference() for reference in self.last_passes.values())
-        return [open_pass for open_pass in passes if open_pass is not None]
+    def open_sweeps(self) -> list[OpenSweep]:
+        """Returns the most recent sweep of each loader, if the script still holds its iterator."""
+        sweeps = (reference() for reference in self.last_sweeps.values())
+        return [open_sweep for open_sweep in sweeps if open_sweep is not None]
 
     def saved_position(self) -> SavedPosition:
         """Returns the position in the data to store in a checkpoint."""
-        positions = filter(None, (open_pass.saved_position() for open_pass in self.open_passes()))
+        positions = filter(None, (open_sweep.saved_position() for open_sweep in self.open_sweeps()))
         position = min(positions, default=SavedPosition(self.activity.epochs))
         rng = self.activity.rng
         is_per_machine = rng is not None and rng.is_per_machine

@@ -1,4 +1,4 @@
-"""The batch sampler that gives a pass this machine's shard, once the pass is seen to train."""
+"""The batch sampler that gives a sweep this machine's shard, once the sweep is seen to train."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from thinwire.coordination.plans.shards import ALL_BATCHES, Shard
 
 
 class BatchInfo(NamedTuple):
-    """Where a batch belongs in its pass.
+    """Where a batch belongs in its sweep.
 
     Args:
-        number: its index in the unsharded pass; -1 for padding.
+        number: its index in the unsharded sweep; -1 for padding.
         is_own: whether it is in this machine's shard.
         group_head: the first batch of its group, which the machines compare.
         size: its number of indices; 0 if the batch is not a list.
@@ -27,11 +27,11 @@ class BatchInfo(NamedTuple):
 
 
 class ShardingSampler(Iterator[Any]):
-    """A batch sampler for one pass, which may or may not turn out to feed training.
+    """A batch sampler for one sweep, which may or may not turn out to feed training.
 
-    A training pass gets this machine's shard, and any other pass gets all batches. Until `confirm`
-    is called, a pass that is expected to train gets the shard first and the other batches after it.
-    Any other pass gets all batches in their original order.
+    A training sweep gets this machine's shard, and any other sweep gets all batches. Until `confirm`
+    is called, a sweep that is expected to train gets the shard first and the other batches after it.
+    Any other sweep gets all batches in their original order.
 
     A loader's workers prefetch batches ahead of the script. So the sampler is asked twice for each
     batch: `next` when it is to be loaded, and `delivers_next` when it arrives.
@@ -40,8 +40,8 @@ class ShardingSampler(Iterator[Any]):
         read: returns the next n batches of the source, or fewer at its end.
         shard_at: returns the shard that applies at a batch index. It may wait for other machines.
         drop_last: the loader's setting.
-        expected: whether the pass is expected to train.
-        max_deferred: how many batches of other shards to buffer. Beyond that, the pass is no longer
+        expected: whether the sweep is expected to train.
+        max_deferred: how many batches of other shards to buffer. Beyond that, the sweep is no longer
             expected to train.
 
     Attributes:
@@ -71,7 +71,7 @@ class ShardingSampler(Iterator[Any]):
         # Batches of the shard to drop, to make up for those that were delivered before `confirm`.
         self._batches_to_drop = 0
         self._ready: deque[tuple[BatchInfo, Any]] = deque()
-        # Batches of other shards, which the script gets at the end if the pass does not train.
+        # Batches of other shards, which the script gets at the end if the sweep does not train.
         self._deferred: deque[tuple[BatchInfo, Any]] = deque()
         # Batches that `next` has returned, and that `delivers_next` has not been asked about yet.
         self._in_flight: deque[BatchInfo] = deque()
@@ -112,7 +112,7 @@ class ShardingSampler(Iterator[Any]):
             return True
         shard = self._shard_at(first)
         shard_indices = shard.indices_in_last_group(len(group), self._drop_last, is_only=first == 0)
-        if not self.trains:  # If the pass never trains, it must still yield each batch once.
+        if not self.trains:  # If the sweep never trains, it must still yield each batch once.
             other_indices = sorted(set(range(len(group))) - set(shard_indices))
             self._deferred += ((BatchInfo(first + n, False), group[n]) for n in other_indices)
         for position, n in enumerate(shard_indices):
@@ -133,7 +133,7 @@ class ShardingSampler(Iterator[Any]):
             if self._batches_to_drop:
                 self._batches_to_drop -= 1
                 return False
-        elif info.number < 0:  # Only a training pass is padded.
+        elif info.number < 0:  # Only a training sweep is padded.
             return False
         if info.number != self._batches_delivered:
             self.is_reordered = True
@@ -141,7 +141,7 @@ class ShardingSampler(Iterator[Any]):
         return True
 
     def stop_sharding(self) -> None:
-        """Yields all remaining batches in their original order, unless the pass is confirmed."""
+        """Yields all remaining batches in their original order, unless the sweep is confirmed."""
         if not self.trains:
             queued = (*self._ready, *self._deferred)
             without_padding = [(info, batch) for info, batch in queued if info.number >= 0]
@@ -150,7 +150,7 @@ class ShardingSampler(Iterator[Any]):
             self._deferred.clear()
 
     def confirm(self) -> None:
-        """Marks the pass as training, and yields only this machine's shard from now on.
+        """Marks the sweep as training, and yields only this machine's shard from now on.
 
         Batches that were already delivered count towards the shard, so all machines end together.
         """

@@ -122,12 +122,12 @@ class DataChecks:
                 self._sample_means.append(means - means.mean() if len(means) >= 4 else means)
 
     def step_ends(self) -> None:
-        """Records the position in the data now, while the pass is certain to be alive."""
+        """Records the position in the data now, while the sweep is certain to be alive."""
         self._step_has_forward = False
         is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
         remaining, total = self._data.batches_of_epoch() or (0, 0)
         may_close = total and not remaining
-        latest = self._data.latest_training_pass() if is_round_due or may_close else None
+        latest = self._data.latest_training_sweep() if is_round_due or may_close else None
         if latest is not None:
             self._position = list(latest.position()) if latest.is_sharded else []
         if (

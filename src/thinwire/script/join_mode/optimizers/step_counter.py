@@ -35,7 +35,7 @@ from thinwire.script.join_mode.data.batch_size import (
     note_on_fixed_steps,
     warning_for,
 )
-from thinwire.script.join_mode.data.loaders import MachineData, OpenPass
+from thinwire.script.join_mode.data.loaders import MachineData, OpenSweep
 from thinwire.script.join_mode.optimizers.split_steps import SplitSteps
 from thinwire.script.join_mode.process.first_plan import cache_step_time
 from thinwire.script.join_mode.process.store import training_driver
@@ -135,11 +135,11 @@ class StepCounter:
         data = self._data
         if data.counts_epochs is None:
             data.counts_epochs = counts_epochs()
-        if (latest := data.latest_training_pass()) is not None:
+        if (latest := data.latest_training_sweep()) is not None:
             fetched = latest.batches_yielded
-            is_same_pass = 0 < self._fetched <= fetched
+            is_same_sweep = 0 < self._fetched <= fetched
             # The key is added even with a count of 0, since the order of keys breaks ties.
-            self._batches[fetched - self._fetched] += 1 if is_same_pass else 0
+            self._batches[fetched - self._fetched] += 1 if is_same_sweep else 0
             self._fetched = fetched
         self._follow_plan()
         if latest is not None:
@@ -163,7 +163,7 @@ class StepCounter:
             newest = data.plans[-1].steps
             if newest != self._steps and newest[data.machine]:
                 step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
-        if runner.until_meeting <= step_weight:  # Later, the pass may no longer exist.
+        if runner.until_meeting <= step_weight:  # Later, the sweep may no longer exist.
             self._unread = self._first_unread(latest)
         return step_weight, progress
 
@@ -191,7 +191,7 @@ class StepCounter:
         factor = batch_factor(self._data.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
-    def _advise_on_batch_size(self, latest: OpenPass | None, steps: int) -> None:
+    def _advise_on_batch_size(self, latest: OpenSweep | None, steps: int) -> None:
         """Logs how sharding changes the number of steps, once the run's length is known."""
         self._may_advise = False
         data = self._data
@@ -232,7 +232,7 @@ class StepCounter:
         samples = [n if m in members else 0 for m, n in enumerate(data.work().samples)]
         self._rounds.runner.pacer.follow_ratio(self._steps, samples, data.machine)
 
-    def _epoch_ends(self, ended_pass: OpenPass) -> None:
+    def _epoch_ends(self, ended_sweep: OpenSweep) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""
         rounds = self._rounds
         batches = self._batches_per_step
@@ -241,8 +241,8 @@ class StepCounter:
         if not is_uneven or current_thread() is not main_thread():
             self._counted_in_epoch = 0
             return
-        pending = int(ended_pass.role.prefetches_last_batch / self.speed)
-        fastest_steps = math.ceil(ended_pass.batches_of_fastest() / batches)
+        pending = int(ended_sweep.role.prefetches_last_batch / self.speed)
+        fastest_steps = math.ceil(ended_sweep.batches_of_fastest() / batches)
         ahead = self._counted_in_epoch + pending - fastest_steps
         # A gap of over two steps means that the epoch was resumed, or that this optimizer has
         # trained on only a part of it.
@@ -270,11 +270,11 @@ class StepCounter:
             return "With a fixed H all machines take equally many steps, unless --speed is given"
         if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
             return "Each machine reads all its data, unless --speed is given"
-        if data.has_promised_length or sum(p.trains for p in data.open_passes()) > 1:
+        if data.has_promised_length or sum(p.trains for p in data.open_sweeps()) > 1:
             return "The script's epochs cannot change their length; the next run uses these speeds"
         return ""
 
-    def _first_unread(self, latest: OpenPass | None) -> list[int]:
+    def _first_unread(self, latest: OpenSweep | None) -> list[int]:
         """Returns the epoch and the position from which another plan could shard the data."""
         if latest is None or not latest.is_sharded:
             return [] if self._data.sharded_loaders else [0, 0]

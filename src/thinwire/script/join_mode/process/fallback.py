@@ -47,7 +47,7 @@ def confirm_split(data: MachineData) -> None:
     if splitter.fall_back is None or not data.plans[0].splits_steps:
         return
     # The model may have been built after the machines chose what to split.
-    cuts = [open_pass.cut for open_pass in data.open_passes() if open_pass.cut is not None]
+    cuts = [open_sweep.cut for open_sweep in data.open_sweeps() if open_sweep.cut is not None]
     if cuts and all(cut.unit == "batch" for cut in cuts):
         splitter.fall_back(cuts[0].reason)
     splitter.fall_back = None

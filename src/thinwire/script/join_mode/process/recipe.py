@@ -95,10 +95,10 @@ class TrainingRecipe(NamedTuple):
             method = [options.get(name) for name in ("preset", "arguments", "settings")]
             facts["the method of `thinwire run`"] = json.dumps(method, sort_keys=True)
         probe: Probe = []
-        for open_pass in [p for p in data.open_passes() if p.is_training_pass()][:1]:
-            batch, probe = open_pass.first_samples()
-            facts[SIZE] = str(open_pass.role.size)
-            facts[FILES] = " ".join(map(str, open_pass.order_of_files()))
+        for open_sweep in [p for p in data.open_sweeps() if p.is_training_sweep()][:1]:
+            batch, probe = open_sweep.first_samples()
+            facts[SIZE] = str(open_sweep.role.size)
+            facts[FILES] = " ".join(map(str, open_sweep.order_of_files()))
             if batch:
                 facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
         if data.has_trainer:

@@ -27,7 +27,7 @@ the machines exchange during a step.
     figures.py    finds a loop that computes a metric from its part of a batch
     whole_sizes.py  finds a division by the size of the dataset, which makes such a metric wrong
     splitter.py   tracks what this process splits, and the parts that the script receives
-    batches.py    cuts the batches of one pass; script/libraries/windows/ assigns micro-batches
+    batches.py    cuts the batches of one sweep; script/libraries/windows/ assigns micro-batches
     whole_steps.py  keeps the first batches whole, so that a whole step can be timed
 
 Read splitter.py first.

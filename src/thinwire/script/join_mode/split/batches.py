@@ -1,4 +1,4 @@
-"""Cuts the batches of one pass over a loader down to this machine's samples.
+"""Cuts the batches of one sweep over a loader down to this machine's samples.
 
 A batch's *slot*, or *place*, is its epoch and its index. It identifies the batch on all machines.
 """
@@ -26,18 +26,18 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 
 class BatchCutter:
-    """Cuts the batches of one pass. Workers prefetch, so a batch is cut long before it arrives.
+    """Cuts the batches of one sweep. Workers prefetch, so a batch is cut long before it arrives.
 
     Args:
         splitter: the step splitter of this process.
         cut: how the loader is split.
         role: the loader's role.
-        first: the first slot of the pass, whose length counts the loader's batches.
+        first: the first slot of the sweep, whose length counts the loader's batches.
 
     Attributes:
-        is_cutting: False while batches must stay whole, since the pass may be an evaluation.
-        withheld_batches: the indices that were cut off before the pass was seen to train. If the
-            pass never trains, it yields them as extra batches, so an evaluation loses no sample.
+        is_cutting: False while batches must stay whole, since the sweep may be an evaluation.
+        withheld_batches: the indices that were cut off before the sweep was seen to train. If the
+            sweep never trains, it yields them as extra batches, so an evaluation loses no sample.
         cut_batches: the number of cut batches that have arrived.
         knows_places: False if another machine may give the same batch another index.
     """
@@ -61,14 +61,14 @@ class BatchCutter:
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
 
-    def begin_amid_pass(self, loading: int) -> None:
+    def begin_amid_sweep(self, loading: int) -> None:
         """Accounts for `loading` whole batches in flight, and for the batches read ahead."""
         whole = StepPart(weight=self._cut.items)
         self._loading.extend([whole] * loading)
         self._arrived.extend([whole] * self._read_ahead)
 
     def confirm(self) -> None:
-        """Marks the pass as training."""
+        """Marks the sweep as training."""
         self._trains = True
         self.is_cutting = True
         self.withheld_batches.clear()
@@ -143,7 +143,7 @@ class BatchCutter:
             self._splitter.watch_counts(batch, int(part.weight), whole_sizes)
         return 0 if part.is_copy else int(part.weight)
 
-    def pass_ends(self) -> None:
+    def sweep_ends(self) -> None:
         """Records the batches that Accelerate has read ahead, and the script gets only now."""
         if not self._arrived:
             self._splitter.batch_ends()

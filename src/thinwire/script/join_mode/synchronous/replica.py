@@ -244,7 +244,7 @@ class ScriptReplica:
         entries: dict[str, Any] = {}
         for number, trained in self.trained.items():
             if trained.is_released and not self._is_finite(trained):
-                continue  # An earlier trial of a sweep has diverged.
+                continue  # An earlier trial of a hyperparameter search has diverged.
             entries |= self._entries_of_model(trained, with_frozen=content == "export")
             optimizer = trained.optimizer()
             if content == "weights" or optimizer is None or trained.has_ended:

@@ -721,8 +721,8 @@ class SyncSession:
             self._data.splitter.warn_of_whole_steps(reason)
 
     def _checksum_of_data(self) -> int:
-        latest_pass = self._data.latest_training_pass()
-        if latest_pass is None or not (position := latest_pass.position()).head_checksum:
+        latest_sweep = self._data.latest_training_sweep()
+        if latest_sweep is None or not (position := latest_sweep.position()).head_checksum:
             return 0
         return crc32(repr((position.size, position.classes, position.head_checksum)).encode())
 

@@ -46,9 +46,9 @@ class SavedPosition(NamedTuple):
     """The position in the data that a checkpoint stores.
 
     Args:
-        epochs: the number of training passes that had begun, not counting unfinished ones.
+        epochs: the number of training sweeps that had begun, not counting unfinished ones.
         head: for an unfinished stream, the checksum of the first batch of its latest group.
-        fetches: the number of batches that the unfinished pass had yielded.
+        fetches: the number of batches that the unfinished sweep had yielded.
         seed: torch's seed if the per-machine RNG state was active; otherwise 0.
         machines: the number of machines that the data was sharded over; 0 if unsharded or unknown.
     """
@@ -107,7 +107,7 @@ class Activity:
 
     @property
     def epochs(self) -> int:
-        """The number of training passes that have begun, including those before a resume.
+        """The number of training sweeps that have begun, including those before a resume.
 
         This count is equal on all machines. The step count is not, since a machine may skip steps.
         """
@@ -205,7 +205,7 @@ class Activity:
             self.use_shared_rng("epoch")
 
     def on_epoch_begin(self) -> None:
-        """Records that a pass over a loader is confirmed to feed training."""
+        """Records that a sweep over a loader is confirmed to feed training."""
         self._epochs = self.epochs + 1
         self.has_loader = True
 
@@ -216,7 +216,7 @@ class Activity:
         self.use_per_machine_rng()
 
     def on_epoch_end(self, immediately: bool) -> None:
-        """Records the end of a training pass.
+        """Records the end of a training sweep.
 
         Args:
             immediately: False if the script has yet to train on the last batch.
@@ -269,7 +269,7 @@ class Activity:
             self.use_shared_rng()
 
     def on_evaluation_end(self) -> None:
-        """Records the end of a pass without training, or of an evaluation without a loader."""
+        """Records the end of a sweep without training, or of an evaluation without a loader."""
         if not self.has_loader:
             if not self.has_new_optimizer:
                 self.resume_per_machine_rng()

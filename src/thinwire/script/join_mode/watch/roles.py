@@ -4,10 +4,10 @@ A script asks for a loader's length, and fetches a first batch, before its purpo
 Only a trainer declares which loader trains. In any other script there are two heuristics:
 
     length   sharded if the loader has fed training, or is likely to; see `_is_likely_to_train`
-    a pass   expected to train if the same source line has fed training before, or if its loop
+    a sweep  expected to train if the same source line has fed training before, or if its loop
              calls `backward`
 
-A pass is sharded only once training is seen to follow its batches. So an evaluation loses no batch
+A sweep is sharded only once training is seen to follow its batches. So an evaluation loses no batch
 to a wrong guess. A wrong length cannot be taken back, so the log warns of it.
 """
 
@@ -70,18 +70,18 @@ class LoaderRole:
         prefetches_last_batch: whether it is exhausted before the script gets its last batch, as
             Accelerate's loaders are.
         stays_unsharded: whether it trains unsharded, because the script has seen its full length.
-        last_eval_pass: if its last pass did not train, the step count at the end of that pass, and
+        last_eval_sweep: if its last sweep did not train, the step count at the end of that sweep, and
             the callers of the function that read it.
         training_functions: the script's functions that were on the stack when it fed training.
-        pass_trained: for each call stack that has read it, whether that pass trained.
+        sweep_trained: for each call stack that has read it, whether that sweep trained.
         length_is_sharded: for each call stack that has asked for its length, whether to shard that
-            length. This is learned from the pass that followed.
-        unverified_lengths: the lengths that no pass has followed yet. For each call stack, whether
+            length. This is learned from the sweep that followed.
+        unverified_lengths: the lengths that no sweep has followed yet. For each call stack, whether
             the length was sharded, and the step count at that time.
-        single_batch_pass: if its last pass has yielded one batch only, as in `next(iter(loader))`,
-            the call stack of that pass and the event counts at that batch.
+        single_batch_sweep: if its last sweep has yielded one batch only, as in `next(iter(loader))`,
+            the call stack of that sweep and the event counts at that batch.
         sharded_length: the last sharded length that it has reported; 0 if there is none.
-        told_length: the last sharded length, if the script may rely on it and no pass has confirmed
+        told_length: the last sharded length, if the script may rely on it and no sweep has confirmed
             it yet; otherwise 0.
         has_own_length: whether its class computes its length itself, without torch's `__len__`.
         group_size: how many samples of a batch belong together, as the answers to a prompt do.
@@ -90,7 +90,7 @@ class LoaderRole:
         has_lists: whether a batch sampler yields the indices of its batches.
         seen_batch_size: the size of the largest of that sampler's first batches; 0 before they are
             read.
-        assigned_batches: the number of batches that its last pass yielded, if Accelerate's
+        assigned_batches: the number of batches that its last sweep yielded, if Accelerate's
             accumulation windows were split; otherwise 0.
     """
 
@@ -107,12 +107,12 @@ class LoaderRole:
     read_mode: ReadMode = "own"
     prefetches_last_batch: bool = False
     stays_unsharded: bool = False
-    last_eval_pass: tuple[int, CallStack] | None = None
+    last_eval_sweep: tuple[int, CallStack] | None = None
     training_functions: set[CodeType] = field(default_factory=set)
-    pass_trained: dict[CallStack, bool] = field(default_factory=dict)
+    sweep_trained: dict[CallStack, bool] = field(default_factory=dict)
     length_is_sharded: dict[CallStack, bool] = field(default_factory=dict)
     unverified_lengths: dict[CallStack, tuple[bool, int]] = field(default_factory=dict)
-    single_batch_pass: tuple[CallStack, EventCounts] | None = None
+    single_batch_sweep: tuple[CallStack, EventCounts] | None = None
     sharded_length: int = 0
     told_length: int = 0
     has_own_length: bool = False
@@ -189,7 +189,7 @@ class LoaderRoles:
             original = equivalent[-1]
             role = replace(
                 original,
-                pass_trained=dict(original.pass_trained),
+                sweep_trained=dict(original.sweep_trained),
                 length_is_sharded={},
                 unverified_lengths={},
                 told_length=0,
@@ -200,7 +200,7 @@ class LoaderRoles:
             # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
             closest = min(reversed(already_read), key=lambda r: abs(r.size - role.size))
             role.trains = closest.trains
-            role.pass_trained = dict(closest.pass_trained)
+            role.sweep_trained = dict(closest.sweep_trained)
         recent[:] = [*recent[-3:], role]
         return role
 
@@ -256,28 +256,28 @@ class LoaderRoles:
 
     # Lengths.
 
-    def should_shard_length(self, role: LoaderRole, open_pass_trains: bool | None) -> bool:
+    def should_shard_length(self, role: LoaderRole, open_sweep_trains: bool | None) -> bool:
         """Returns whether the script gets a sharded length, and records the guess to verify later.
 
         Args:
             role: the loader's role.
-            open_pass_trains: whether a running pass over the loader trains; None if unknown.
+            open_sweep_trains: whether a running sweep over the loader trains; None if unknown.
         """
         if self.declared_accumulation:
             self.declare(role, self.declared_accumulation)
         if role.stays_unsharded:
             return False
-        if open_pass_trains is not None or self.declared_accumulation:
-            return open_pass_trains is not False
+        if open_sweep_trains is not None or self.declared_accumulation:
+            return open_sweep_trains is not False
         activity = self._activity
         frame = frame_of_script()
         stack = stack_of_script()
         if frame is None or role.declared is False:
             return bool(role.trains)
-        follows_eval_pass = _is_next_to_eval_pass(role, activity.counts.steps, stack)
-        # A mean such as `total / len(loader)` needs the length of the pass that has just ended.
-        if (follows_eval_pass or role.trains) and divides_by_result(frame):
-            return not follows_eval_pass
+        follows_eval_sweep = _is_next_to_eval_sweep(role, activity.counts.steps, stack)
+        # A mean such as `total / len(loader)` needs the length of the sweep that has just ended.
+        if (follows_eval_sweep or role.trains) and divides_by_result(frame):
+            return not follows_eval_sweep
         if not torch.is_grad_enabled():
             return False
         is_sharded = role.length_is_sharded.get(stack)
@@ -285,7 +285,7 @@ class LoaderRoles:
             is_sharded = self._is_likely_to_train(role) and not self._is_about_to_evaluate(role)
             if _uses_length(frame) and not role.declared:
                 role.unverified_lengths[stack] = is_sharded, activity.counts.steps
-                if is_sharded and follows_eval_pass and not role.trains:
+                if is_sharded and follows_eval_sweep and not role.trains:
                     self._warn_of_sharded_length(role, stack)
         if is_sharded and activity.has_new_optimizer and _uses_length(frame):
             self.length_was_used = True
@@ -304,14 +304,14 @@ class LoaderRoles:
     def _warn_of_sharded_length(self, role: LoaderRole, stack: CallStack) -> None:
         self.warn(
             role,
-            "has yielded all its batches to a pass that does not train, but %s got the length of "
+            "has yielded all its batches to a loop that does not train, but %s got the length of "
             "this machine's part. A mean over that length is too large: count the batches, or ask "
             f"for the length under torch.no_grad(). {own_data_hint()}",
             format_source_line(stack),
         )
 
     def check_length(self, role: LoaderRole, batches: int) -> None:
-        """Warns if the batch count of a complete training pass differs from the reported length."""
+        """Warns if the batch count of a complete training sweep differs from the reported length."""
         reported_length = role.told_length
         role.told_length = 0  # A sampler may have another length in the next epoch.
         if reported_length not in (0, batches):
@@ -319,19 +319,19 @@ class LoaderRoles:
                 role,
                 "has yielded %d batches in an epoch, but its length was %d. What the script does "
                 "at its last batch, such as validating or saving, may be left out. Let `__len__` "
-                f"count the batches of a whole pass. {own_data_hint()}",
+                f"count the batches of a whole epoch. {own_data_hint()}",
                 batches,
                 reported_length,
             )
 
-    # Passes.
+    # Sweeps.
 
     def expects_training(self, role: LoaderRole, stack: CallStack) -> tuple[bool, bool]:
-        """Returns whether a pass that starts now is expected to train, and if that is certain."""
+        """Returns whether a sweep that starts now is expected to train, and if that is certain."""
         if self.declared_accumulation:
             self.declare(role, self.declared_accumulation)
         grad_enabled = torch.is_grad_enabled()
-        known_to_train = role.pass_trained.get(stack)
+        known_to_train = role.sweep_trained.get(stack)
         if known_to_train is None and role.declared is not None:
             known_to_train = role.declared and grad_enabled
         if known_to_train is not None:
@@ -347,8 +347,8 @@ class LoaderRoles:
         is_certain = calls_backward and may_train and (is_likely or role.trains is None)
         return is_certain, is_certain
 
-    def record_training_pass(self, role: LoaderRole, stack: CallStack) -> None:
-        """Records that a pass feeds training, and verifies the lengths that were given earlier."""
+    def record_training_sweep(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a sweep feeds training, and verifies the lengths that were given earlier."""
         for length_stack, (was_sharded, _) in role.unverified_lengths.items():
             role.length_is_sharded[length_stack] = True
             if not was_sharded:
@@ -367,24 +367,24 @@ class LoaderRoles:
                 )
         role.unverified_lengths.clear()
         role.trains = True
-        role.pass_trained[stack] = True
-        role.last_eval_pass = None
+        role.sweep_trained[stack] = True
+        role.last_eval_sweep = None
         role.training_functions.update(frame.f_code for frame in _script_frames())
 
-    def record_eval_pass(self, role: LoaderRole, stack: CallStack) -> None:
-        """Records that a pass ended without training, and verifies the lengths given earlier."""
+    def record_eval_sweep(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a sweep ended without training, and verifies the lengths given earlier."""
         steps = self._activity.counts.steps
         role.trains = bool(role.trains)
-        role.pass_trained[stack] = False
+        role.sweep_trained[stack] = False
         # A generator or a progress bar may lie between the loader and the function that reads it.
         readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
-        role.last_eval_pass = steps, _call_stack(readers)[1:]
+        role.last_eval_sweep = steps, _call_stack(readers)[1:]
         for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
-            was_for_this_pass = _is_next_to_eval_pass(role, asked_at_step, length_stack)
+            was_for_this_sweep = _is_next_to_eval_sweep(role, asked_at_step, length_stack)
             may_train = role.trains or self._is_likely_to_train(role)
-            if was_sharded and (was_for_this_pass or not may_train):
+            if was_sharded and (was_for_this_sweep or not may_train):
                 self._warn_of_sharded_length(role, length_stack)
-            if was_for_this_pass or not (role.trains and was_sharded):
+            if was_for_this_sweep or not (role.trains and was_sharded):
                 # If the loader is still likely to train, its length may have been for a schedule.
                 role.length_is_sharded[length_stack] = may_train and not role.trains
                 del role.unverified_lengths[length_stack]
@@ -406,11 +406,11 @@ def _size_as_rival(rival: LoaderRole, role: LoaderRole) -> float:
     return size / (2 if is_older else 1)
 
 
-def _is_next_to_eval_pass(role: LoaderRole, steps: int, stack: CallStack) -> bool:
+def _is_next_to_eval_sweep(role: LoaderRole, steps: int, stack: CallStack) -> bool:
     """Returns whether a call is in the same function and step as the loader's last evaluation."""
-    if role.last_eval_pass is None:
+    if role.last_eval_sweep is None:
         return False
-    eval_step, callers = role.last_eval_pass
+    eval_step, callers = role.last_eval_sweep
     if eval_step != steps:
         return False
     return len(stack) > len(callers) and stack[len(stack) - len(callers) :] == callers

@@ -1,4 +1,4 @@
-"""Reads the batch sampler or the stream of one pass, in the same order on all machines."""
+"""Reads the batch sampler or the stream of one sweep, in the same order on all machines."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from thinwire.script.join_mode.watch.generators import (
 )
 
 SAVED_HEAD_BATCHES = 4
-"""A saved pass stores this many of its first batches. The sampler's own state continues there."""
+"""A saved sweep stores this many of its first batches. The sampler's own state continues there."""
 MAX_REPEATS = 128
 """A stream that repeats its first batch more often than this is assumed to be constant."""
 

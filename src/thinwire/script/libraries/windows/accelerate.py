@@ -125,7 +125,7 @@ class LoopWindows:
         role = data.roles.of(getattr(loader, "base_dataloader", loader))
         if role.declared is not None or self.loop().window == 1:
             yield from source
-            if role.trains:  # Accelerate has ended the pass before the script got its last batch.
+            if role.trains:  # Accelerate has ended the sweep before the script got its last batch.
                 data.splitter.batch_ends()
             return
         find_cut = cache(lambda: window_cut(data, role))

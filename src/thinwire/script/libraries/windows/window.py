@@ -27,9 +27,9 @@ def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
 def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], count: int) -> int:
     """Drops up to `count` training batches, loading as few as possible; returns how many."""
     trained = data.samples_trained
-    dropped = sum(1 for _ in islice(source, min(1, count)))  # A pass begins with its first batch.
+    dropped = sum(1 for _ in islice(source, min(1, count)))  # A sweep begins with its first batch.
     # A trainer that has resumed reads a copy of its loader, which has a role of its own.
-    latest = data.last_passes[role]() if dropped and role in data.last_passes else None
+    latest = data.last_sweeps[role]() if dropped and role in data.last_sweeps else None
     if latest is not None and len(data.roles.declared_loaders()) == 1:
         dropped += latest.skip(count - dropped)
     dropped += sum(1 for _ in islice(source, count - dropped))
@@ -94,7 +94,7 @@ class Window:
         samples = sum(samples_in(batch, role.batch_size) for batch in self.local_batches)
         data.samples_trained += 0 if self._is_copy else samples * local_ranks()
         weight = len(self.local_batches) if tokens is None else tokens
-        latest = data.last_passes[role]() if role in data.last_passes else None
+        latest = data.last_sweeps[role]() if role in data.last_sweeps else None
         position = () if latest is None else latest.place
         data.splitter.record(
             StepPart(

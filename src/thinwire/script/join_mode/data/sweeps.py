@@ -1,6 +1,6 @@
-"""Follows one pass over a loader: guesses whether it trains, confirms that, and divides it.
+"""Follows one sweep over a loader: guesses whether it trains, confirms that, and divides it.
 
-A pass *trains* if the script trains on its batches. At its start, a pass is at most *expected* to
+A sweep *trains* if the script trains on its batches. At its start, a sweep is at most *expected* to
 train, or *certain* to. It is *confirmed* once a step or a backward pass follows one of its batches.
 The *source* is the loader's batch sampler, or the iterator of a *stream* (an `IterableDataset`).
 The *cut* says how split steps are divided among the machines; see split/cuts.py.
@@ -63,11 +63,11 @@ MAX_INTERLEAVED_BATCHES = 4
 Beyond that, the steps in between are attributed to the other loaders.
 """
 MAX_BATCHES_WITHOUT_STEP = 64
-"""After this many batches without training, a pass is no longer expected to train."""
+"""After this many batches without training, a sweep is no longer expected to train."""
 
 
-class LoaderPass(Iterator[Any]):
-    """One pass over a loader, from `iter(loader)` to its end.
+class LoaderSweep(Iterator[Any]):
+    """One sweep over a loader, from `iter(loader)` to its end.
 
     The loader's iterator uses this object as its batch sampler, and calls `fetch` for each batch.
 
@@ -78,9 +78,9 @@ class LoaderPass(Iterator[Any]):
         skips: how many batches of this machine's shard were already trained on.
 
     Attributes:
-        trains: whether the script was seen to train on the batches of this pass.
-        epoch: the value of `Activity.epochs` when the pass was created.
-        cut: how the steps are split; None if the pass is sharded, or if that is not known yet.
+        trains: whether the script was seen to train on the batches of this sweep.
+        epoch: the value of `Activity.epochs` when the sweep was created.
+        cut: how the steps are split; None if the sweep is sharded, or if that is not known yet.
         order_of_files: returns the checksums of the dataset's files.
     """
 
@@ -131,7 +131,7 @@ class LoaderPass(Iterator[Any]):
         self._resumed_from = self._activity.loaded_position()
         self.epoch = self._activity.epochs
         self._steps_at_start = self._activity.counts.steps
-        # While a machine is absent, the shards rotate with each pass. The remaining machines stay
+        # While a machine is absent, the shards rotate with each sweep. The remaining machines stay
         # consistent, since they all learn of the absence in the same round.
         self._rotation = 0
         if data.absent_machines:
@@ -161,7 +161,7 @@ class LoaderPass(Iterator[Any]):
         self._sampler = self._new_sampler(self._is_expected)
 
     def _new_sampler(self, expected: bool) -> ShardingSampler:
-        # A bound method would make the sampler keep this pass alive, but `__del__` detects its end.
+        # A bound method would make the sampler keep this sweep alive, but `__del__` detects its end.
         shard_at = functools.partial(_shard_at, self._data, self.role, self.epoch, self._rotation)
         # A stream's deferred batches hold data and not just indices, so their number is limited.
         max_deferred = MAX_BATCHES_WITHOUT_STEP if self.role.is_stream else math.inf
@@ -170,11 +170,11 @@ class LoaderPass(Iterator[Any]):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether this pass is sharded or split if it trains."""
+        """Whether this sweep is sharded or split if it trains."""
         return self._data.sharding_enabled and not self.role.stays_unsharded
 
-    def is_training_pass(self) -> bool | None:
-        """Returns whether this pass trains; None if it has ended, or if that is not known yet."""
+    def is_training_sweep(self) -> bool | None:
+        """Returns whether this sweep trains; None if it has ended, or if that is not known yet."""
         if self._has_ended:
             return None
         if not self.trains and self._trained_on_last_batch():
@@ -187,7 +187,7 @@ class LoaderPass(Iterator[Any]):
 
     @functools.cached_property
     def _seeds(self) -> Seeds:
-        """The seeds of the source, which are equal on all machines if the pass is sharded."""
+        """The seeds of the source, which are equal on all machines if the sweep is sharded."""
         role = self.role
         seeds = self._activity.new_seeds(role.size, self.epoch)
         if not self.is_sharded:
@@ -231,7 +231,7 @@ class LoaderPass(Iterator[Any]):
         self._has_started = True
         reader = self._reader
         role = self.role
-        # A stateful loader starts its pass when it is asked for its state, perhaps before the loop.
+        # A stateful loader starts its sweep when it is asked for its state, perhaps before the loop.
         is_likely = self._is_stateful and role is self._data.roles.likeliest_training_loader()
         if self._is_expected or is_likely:
             self._choose_cut()
@@ -255,17 +255,17 @@ class LoaderPass(Iterator[Any]):
         self._skip_batches(self._skips)
 
     def _new_rng_state(self) -> IsolatedRNGState:
-        drawing_pass = self._data.drawing_pass()
+        drawing_sweep = self._data.drawing_sweep()
         # Two sources with copies of one state would draw the same numbers.
-        is_taken = drawing_pass is not None and drawing_pass.role is not self.role
+        is_taken = drawing_sweep is not None and drawing_sweep.role is not self.role
         if is_taken or not self.is_sharded:
             return IsolatedRNGState(self._seeds)
         if self._reader.may_draw_later:
-            self._data.drawing_pass = ref(self)
+            self._data.drawing_sweep = ref(self)
         return self._activity.rng_of_source(self._seeds)
 
     def _choose_cut(self) -> None:
-        """Finds out whether this pass is split if it trains, and how."""
+        """Finds out whether this sweep is split if it trains, and how."""
         data = self._data
         if self.cut is not None or not (self.is_sharded and data.is_split(self.role)):
             return
@@ -286,7 +286,7 @@ class LoaderPass(Iterator[Any]):
         self._data.follow_cut(self.cut)
         if self._cutter is not None and self._fetches:
             issued = self._stream_indices if self.role.is_stream else self._issued - self._skips
-            self._cutter.begin_amid_pass(issued - self._fetches)
+            self._cutter.begin_amid_sweep(issued - self._fetches)
             self._cutter.confirm()
         if self.trains and self.cut is not None:
             self._data.splitter.announce(self.cut)
@@ -301,11 +301,11 @@ class LoaderPass(Iterator[Any]):
         if not (self.role.trains or self._activity.has_new_optimizer):
             return False
         # Samples cut from a stream cannot be delivered later, so its loop must have trained before.
-        has_trained = self.role.pass_trained.get(self._stack, False)
+        has_trained = self.role.sweep_trained.get(self._stack, False)
         return not self._activity.is_evaluating and (has_trained or not self.role.is_stream)
 
     def _shard_or_rotate(self, confirm: bool) -> None:
-        """Confirms the sharding if asked to. An unsharded pass gets a per-machine order instead."""
+        """Confirms the sharding if asked to. An unsharded sweep gets a per-machine order instead."""
         if self.is_sharded and confirm and not self._sampler.trains:
             self._sampler.confirm()
         elif not (self.is_sharded or self._is_rotated or self.role.is_stream):
@@ -334,7 +334,7 @@ class LoaderPass(Iterator[Any]):
         return batch if cutter is None else cutter.own_indices(self._issued - 1, batch)
 
     def _owes_withheld_batches(self) -> bool:
-        """Returns whether a cut pass has ended without training, and owes the withheld samples."""
+        """Returns whether a cut sweep has ended without training, and owes the withheld samples."""
         # A trainer fetches a whole window before it trains, and a resuming script skips batches.
         if self.role.declared or self._sampler.trains or not self._fetches:
             return False
@@ -350,7 +350,7 @@ class LoaderPass(Iterator[Any]):
     def selection(self, samples: int) -> Callable[[int], list[int]] | None:
         """Returns a selector for this machine's samples of a stream's next batch; None for all."""
         if self._is_expected:
-            self._choose_cut()  # Workers get their first indices before the pass starts.
+            self._choose_cut()  # Workers get their first indices before the sweep starts.
         self._stream_indices += 1
         if self._cutter is None:
             return None
@@ -363,8 +363,8 @@ class LoaderPass(Iterator[Any]):
             return
         now = self._activity.counts
         before = self._counts_at_start
-        passes = max(now.backward - before.backward, now.steps - before.steps)
-        if passes <= self._fetches - cutter.cut_batches and self._resumed_from is None:
+        trained_batches = max(now.backward - before.backward, now.steps - before.steps)
+        if trained_batches <= self._fetches - cutter.cut_batches and self._resumed_from is None:
             self._data.splitter.keep_batches(
                 f"the script has not trained on {cutter.cut_batches} batches that were cut, as if "
                 "it skipped short ones"
@@ -389,7 +389,7 @@ class LoaderPass(Iterator[Any]):
         return batch
 
     def _fetch(self, load_next: Callable[[], Any]) -> Any:
-        """Loads and returns the next batch, after updating the guess of whether this pass trains.
+        """Loads and returns the next batch, after updating the guess of whether this sweep trains.
 
         The evidence is what the script has done since the previous batch. Batches that torchdata
         skips while it restores a stream, or that another loader's dataset reads, are not counted.
@@ -454,11 +454,11 @@ class LoaderPass(Iterator[Any]):
         before = self._counts_at_last_fetch
         now = self._activity.counts
         if not self._fetches:
-            # A script that calls `next(iter(loader))` in each step has passes of one batch. There
-            # the last batch is that of the previous pass from the same call stack.
-            if role.single_batch_pass is None:
+            # A script that calls `next(iter(loader))` in each step has sweeps of one batch. There
+            # the last batch is that of the previous sweep from the same call stack.
+            if role.single_batch_sweep is None:
                 return False
-            stack, before = role.single_batch_pass
+            stack, before = role.single_batch_sweep
             if stack != self._stack or now.steps - before.steps > MAX_INTERLEAVED_BATCHES:
                 return False
 
@@ -474,7 +474,7 @@ class LoaderPass(Iterator[Any]):
 
         # The training may belong to another loader, though several loaders may take turns.
         other_batches = now.fetches - before.fetches
-        if other_batches > max(MAX_INTERLEAVED_BATCHES, len(self._data.open_passes())):
+        if other_batches > max(MAX_INTERLEAVED_BATCHES, len(self._data.open_sweeps())):
             return False
         # An evaluation may keep its iterator open while the script trains on other data.
         has_evaluated = now.eval_forwards > before.eval_forwards
@@ -482,26 +482,26 @@ class LoaderPass(Iterator[Any]):
         return self._is_expected or not may_be_evaluation
 
     def _confirm_training(self) -> None:
-        """Marks this pass as a training pass, and commits to its sharding or its cut.
+        """Marks this sweep as a training sweep, and commits to its sharding or its cut.
 
-        For a sharded pass, the samples that were yielded so far now count as trained.
+        For a sharded sweep, the samples that were yielded so far now count as trained.
 
         Raises:
             ConfigError: the loop indexes a cache by its batch count, which sharding would break.
         """
         data = self._data
         role = self.role
-        was_read_without_training = role.pass_trained.get(self._stack) is False
+        was_read_without_training = role.sweep_trained.get(self._stack) is False
         self._choose_cut()
         has_shard = self.is_sharded and self.cut is None
         if was_read_without_training and self._resumed_from is not None and has_shard:
             data.roles.warn(
                 role,
-                "has yielded all its batches to a pass that did not train. If that was to skip "
+                "has yielded all its batches to a loop that did not train. If that was to skip "
                 f"batches after a resume, the script has skipped too few of this machine's "
                 f"batches. {own_data_hint()}",
             )
-        data.roles.record_training_pass(role, self._stack)
+        data.roles.record_training_sweep(role, self._stack)
         self.trains = True
         data.shard_rotations[role.source_line] = self._rotation
         self._activity.on_epoch_begin()
@@ -540,7 +540,7 @@ class LoaderPass(Iterator[Any]):
     def _record_fetch(self, batch: Any) -> None:
         """Updates the batch and sample counts for a batch that the script is about to receive.
 
-        In a training pass, it also records checksums of the first batches for comparison with the
+        In a training sweep, it also records checksums of the first batches for comparison with the
         other machines, and reports the end of the epoch at the last batch.
         """
         data = self._data
@@ -552,10 +552,10 @@ class LoaderPass(Iterator[Any]):
         self._counts_at_last_fetch = activity.counts
         self._grad_at_last_fetch = torch.is_grad_enabled()
         self._fetches += 1
-        data.last_passes[role] = ref(self)
+        data.last_sweeps[role] = ref(self)
         role.is_read = True
-        role.single_batch_pass = (self._stack, activity.counts) if self._fetches == 1 else None
-        # Batches before the pass is confirmed are counted at its confirmation. After a resume only
+        role.single_batch_sweep = (self._stack, activity.counts) if self._fetches == 1 else None
+        # Batches before the sweep is confirmed are counted at its confirmation. After a resume only
         # the last of them counts, since the script has skipped the others.
         samples = self._samples_in(batch) * reading_ranks(role)
         if self._resumed_from is None:
@@ -570,7 +570,7 @@ class LoaderPass(Iterator[Any]):
             self._check_cut_batches_train(MAX_BATCHES_WITHOUT_STEP // 2)
         if not self.trains:
             return
-        data.latest_training_pass = ref(self)
+        data.latest_training_sweep = ref(self)
         if self.is_sharded:
             data.samples_trained += samples
             self._warn_if_stream_repeats()
@@ -605,7 +605,7 @@ class LoaderPass(Iterator[Any]):
 
     @property
     def _length(self) -> int:
-        """This machine's number of batches in the pass; 0 if the source has no length."""
+        """This machine's number of batches in the sweep; 0 if the source has no length."""
         data = self._data
         if not self.is_sharded:
             return self._full_length
@@ -630,7 +630,7 @@ class LoaderPass(Iterator[Any]):
             )
 
     def _end(self, is_complete: bool) -> None:
-        """Records the end of the pass; `is_complete` is False if its iterator was abandoned."""
+        """Records the end of the sweep; `is_complete` is False if its iterator was abandoned."""
         if self._has_ended or self._data.is_nested:
             return
         data = self._data
@@ -638,10 +638,10 @@ class LoaderPass(Iterator[Any]):
         if self._is_certain and not (self.trains or is_complete) and self._trained_on_last_batch():
             self._confirm_training()  # A trainer has fetched all batches of the epoch for one step.
         self._has_ended = True
-        if data.drawing_pass() is self:
-            data.drawing_pass = lambda: None
+        if data.drawing_sweep() is self:
+            data.drawing_sweep = lambda: None
         if self._cutter is not None and is_complete:
-            self._cutter.pass_ends()
+            self._cutter.sweep_ends()
             self._check_cut_batches_train(MAX_INTERLEAVED_BATCHES)
         if self.trains:
             if is_complete:
@@ -653,11 +653,11 @@ class LoaderPass(Iterator[Any]):
                     data.roles.check_length(role, self._fetches + self._skips)
                 for callback in tuple(data.on_epoch_end):
                     callback(self)
-        elif self._sampler.trains:  # The script skipped this pass, and may resume in the next one.
+        elif self._sampler.trains:  # The script skipped this sweep, and may resume in the next one.
             self._activity.reuse_seeds(role.size, self.epoch)
         elif is_complete or self._fetches > MAX_INTERLEAVED_BATCHES:
             self._activity.on_evaluation_end()
-            data.roles.record_eval_pass(role, self._stack)
+            data.roles.record_eval_sweep(role, self._stack)
             if (self._sampler.is_reordered or self._is_rotated) and not role.shuffles:
                 data.roles.warn(
                     role,
@@ -673,7 +673,7 @@ class LoaderPass(Iterator[Any]):
     # The position in the data.
 
     def position(self) -> DataPosition:
-        """Returns the script's position in this pass, for comparison with the other machines."""
+        """Returns the script's position in this sweep, for comparison with the other machines."""
         role = self.role
         last = self._sampler.last_arrived
         shard = self._data.current_shard(role)
@@ -722,7 +722,7 @@ class LoaderPass(Iterator[Any]):
 
     @property
     def batches_yielded(self) -> int:
-        """The number of batches that the script has received from this pass."""
+        """The number of batches that the script has received from this sweep."""
         return self._fetches
 
     @property
@@ -733,7 +733,7 @@ class LoaderPass(Iterator[Any]):
         return self.epoch, self._skips + self._fetches
 
     def batches_of_fastest(self) -> int:
-        """Returns how many batches the fastest machine has had. Call it once the pass has ended."""
+        """Returns how many batches the fastest machine has had. Call it once the sweep has ended."""
         shards = self._data.shards_in_epoch(self.role, self.epoch)
         lengths = shard_lengths(shards, self._sampler.batches_read, self._drop_last)
         return sum(n * max(shard.steps) // shard.steps[shard.machine] for shard, n in lengths)
@@ -752,7 +752,7 @@ class LoaderPass(Iterator[Any]):
         return max(0, self._length - self._fetches - self._skips), self._length
 
     def saved_position(self) -> SavedPosition | None:
-        """Returns the position for a checkpoint; None unless the pass trains and is unfinished."""
+        """Returns the position for a checkpoint; None unless the sweep trains and is unfinished."""
         is_finished = self._has_ended or self._fetches + self._skips == self._length
         if is_finished or not self.trains:
             return None
@@ -760,7 +760,7 @@ class LoaderPass(Iterator[Any]):
         return SavedPosition(self.epoch, head, self._fetches)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the position in this pass, for a `StatefulDataLoader`."""
+        """Returns the position in this sweep, for a `StatefulDataLoader`."""
         self._start()
         if (iterator := self._reader.stateful_iterator) is not None:
             return dict(iterator.state_dict())
@@ -792,7 +792,7 @@ class LoaderPass(Iterator[Any]):
         self._sampler = self._new_sampler(self._is_expected)
         if self._is_expected:
             self._choose_cut()
-            self._data.roles.record_training_pass(self.role, self._stack)
+            self._data.roles.record_training_sweep(self.role, self._stack)
             self._shard_or_rotate(confirm=True)
         self._skips = state["yielded"]
         self._skip_batches(self._skips)
@@ -839,6 +839,6 @@ def checksum_of(batch: Any, max_values: int = 1024) -> int:
     return zlib.crc32(repr(values).encode(errors="replace")) | 1  # Never 0, which means "none".
 
 
-def begin_pass(data: MachineData, loader: Any, source: Any, skips: int = 0) -> LoaderPass | None:
-    """Returns a new pass over a loader; None if another loader's dataset reads it."""
-    return None if data.is_nested else LoaderPass(data, loader, source, skips)
+def begin_sweep(data: MachineData, loader: Any, source: Any, skips: int = 0) -> LoaderSweep | None:
+    """Returns a new sweep over a loader; None if another loader's dataset reads it."""
+    return None if data.is_nested else LoaderSweep(data, loader, source, skips)
