@@ -26,7 +26,7 @@ def outcomes(frames):
     return [LoopAgreement(machine).after_exchange(frames, [], 60) for machine in (EARLY, LATE)]
 
 
-def test_a_batch_that_one_machine_has_passed_is_left_out_by_all() -> None:
+def test_a_batch_that_one_machine_has_not_reduced_is_left_out_by_all() -> None:
     assert outcomes(frames_of((1, 5, 1), (1, 5, 1))) == [Outcome.TAKE, Outcome.TAKE]
     assert outcomes(frames_of((1, 6, 2), (1, 5, 1))) == [Outcome.RETRY, Outcome.LEAVE_OUT]
     assert outcomes(frames_of((1, 9, 1), (2, 0, 2))) == [Outcome.LEAVE_OUT, Outcome.RETRY]

@@ -1,7 +1,7 @@
 """`thinwire.connect`: synchronous steps for a loop that calls them, without patching torch.
 
 run.py           the public calls, and the checks of their arguments; start here
-iterations.py    what happens before and after each pass through the loop's body
+iterations.py    what happens before and after each iteration of the loop
 loops.py         the loops over steps, batches and epochs, in which a newcomer finds its position
 session.py       what the calls do once there is a listener; it calls the `Stepper`
 agreement.py     keeps the machines at one batch and one learning rate, and ends them together

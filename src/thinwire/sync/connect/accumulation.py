@@ -100,7 +100,7 @@ class Accumulation:
         self._gradients = [ref(gradient) for gradient in gradients]
         self._versions = versions_of(gradients)
 
-    def batch_is_passed(self) -> None:
+    def batch_ends_unreduced(self) -> None:
         """Runs after a batch without `all_reduce`."""
         gradients = self._objects.gradients()
         are_same = [id(gradient_ref()) for gradient_ref in self._gradients] == [*map(id, gradients)]
@@ -120,7 +120,7 @@ class Accumulation:
 
     def loop_is_left(self) -> None:
         """Runs after a `break` before `all_reduce`. Other machines do not skip such a batch."""
-        self.batch_is_passed()
+        self.batch_ends_unreduced()
         self.batches = max(0, self.batches - 1)
 
     def gradient_is_reduced(self, has_user_weight: bool) -> None:

@@ -1,12 +1,12 @@
 """Runs the bookkeeping before and after each iteration of a training loop.
 
-A *pass* is one iteration of the loop's body. A pass is a step if it calls `all_reduce`. In
-`Run.batches`, any other pass accumulates its batch or skips it. A pass *without effect* runs the
-script's code, but changes none of its objects.
+An *iteration* is one run of the loop's body. It is a step if it calls `all_reduce`. In
+`Run.batches`, any other iteration accumulates its batch or skips it. An iteration *without effect*
+runs the script's code, but changes none of its objects.
 
 A generator does not learn why a `for` statement was left: by a `break`, after which the script may
-return to the loop, or by an error. So such a pass stays open until the script's next call ends it.
-`PassState` names these stages.
+return to the loop, or by an error. So such an iteration stays open until the script's next call
+ends it. `IterationState` names these stages.
 """
 
 from __future__ import annotations
@@ -113,41 +113,41 @@ class LoopIterator(Generic[T]):
         self._items.close()
 
 
-class PassState(Enum):
-    """Where the script is, relative to the loop body of one pass."""
+class IterationState(Enum):
+    """Where the script is, relative to the loop's body in one iteration."""
 
     RUNNING = auto()
     """The script runs the loop's body."""
     LEFT = auto()
-    """The script has left the loop during this pass, by a `break` or an error."""
+    """The script has left the loop during this iteration, by a `break` or an error."""
     RETURNED = auto()
     """The script had left the loop, and now asks it for the next item."""
     AFTER_LOOP = auto()
-    """The loop has ended. This pass has no item, and takes a late `all_reduce` of the script."""
+    """The loop has ended. This iteration has no item, and takes a late `all_reduce` of the script."""
 
 
 @dataclass
 class Iteration:
-    """The state of one pass through a loop's body.
+    """The state of one iteration of a loop.
 
     Args:
         is_replay: see `Item`.
         share: this machine's share of the step; None until the step's data is split.
         is_splitting: whether the loop over `split` has yet to end.
-        state: see `PassState`.
-        is_cut_short: whether a signal has reached the script in the middle of this pass.
-        is_step: whether all machines have reduced a gradient in this pass.
-        reduced: the optimizers for which `all_reduce` was called in this pass.
-        stepped: the optimizers that have completed a step in this pass.
+        state: see `IterationState`.
+        is_cut_short: whether a signal has reached the script in the middle of this iteration.
+        is_step: whether all machines have reduced a gradient in this iteration.
+        reduced: the optimizers for which `all_reduce` was called in this iteration.
+        stepped: the optimizers that have completed a step in this iteration.
         uncleared: the optimizers that still had a reduced gradient when `split` was called.
-        undo: ends a pass without effect, by restoring the script's objects; None in other passes.
+        undo: ends an iteration without effect, by restoring the script's objects; None in other iterations.
         until_reduced: holds this machine's own RNG state, and hooks that watch the forward pass.
     """
 
     is_replay: bool = False
     share: Share | None = None
     is_splitting: bool = False
-    state: PassState = PassState.RUNNING
+    state: IterationState = IterationState.RUNNING
     is_cut_short: bool = False
     is_step: bool = False
     reduced: set[Optimizer] = field(default_factory=set)
@@ -159,14 +159,14 @@ class Iteration:
     @property
     def is_left(self) -> bool:
         """Whether the script is outside the loop: after a `break`, an error, or the loop's end."""
-        return self.state in (PassState.LEFT, PassState.AFTER_LOOP)
+        return self.state in (IterationState.LEFT, IterationState.AFTER_LOOP)
 
 
 class Iterations:
-    """Runs the passes of one program's loops. `session` is None if it has no listener.
+    """Runs the iterations of one program's loops. `session` is None if it has no listener.
 
     Attributes:
-        current: the current pass; None between two loops.
+        current: the current iteration; None between two loops.
         is_interrupted: whether a signal has come, and the training has not been completed since.
     """
 
@@ -178,8 +178,8 @@ class Iterations:
         self._session = session
         self._loops = loops
         self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
-        # The newest pass of any loop, by which a loop notices that another one has run inside it.
-        self._latest_pass: Iteration | None = None
+        # The newest iteration of any loop, by which a loop notices that another one has run inside it.
+        self._latest_iteration: Iteration | None = None
         # Whether a loop is running. Only then may a signal have to wait for the end of a step.
         self._is_in_loop = False
         # Whether an interrupt has asked for the state to be stored, and that has yet to happen.
@@ -215,7 +215,7 @@ class Iterations:
 
     @property
     def is_replay(self) -> bool:
-        """Whether the current pass repeats the loop's last one, without effect."""
+        """Whether the current iteration repeats the loop's last one, without effect."""
         return self.current is not None and self.current.is_replay
 
     @property
@@ -224,57 +224,61 @@ class Iterations:
         return self._interrupts.is_waiting
 
     def current_for(self, call: str) -> Iteration:
-        """Returns the current pass; raises a ConfigError that names `call` outside a loop."""
+        """Returns the current iteration; raises a ConfigError that names `call` outside a loop."""
         if self.current is None:
             raise ConfigError(f"{call} must be inside a loop over run.steps() or run.batches()")
         return self.current
 
     # Loops.
 
-    def loop(self, items: Iterator[Item], may_pass: bool) -> Generator[Any, None, None]:
-        """Yields the value of each item, for one pass.
+    def loop(self, items: Iterator[Item], may_omit_reduce: bool) -> Generator[Any, None, None]:
+        """Yields the value of each item, for one iteration.
 
         Args:
             items: a loop of `Loops`.
-            may_pass: whether a pass may end without `all_reduce`.
+            may_omit_reduce: whether an iteration may end without `all_reduce`.
         """
         self.end_left_loop()
-        self._latest_pass = None
+        self._latest_iteration = None
         is_after_signal = self.is_interrupted
         if self._session is not None:
             self._interrupts.install()
         self._is_in_loop = True
         steps = self._replica.position
         gradients = self._gradient_marks()
-        passes = 0
+        unreduced_count = 0
         last_iteration = None
         try:
             for value, is_replay in items:
-                last_iteration = self._pass_begins(is_replay)
+                last_iteration = self._iteration_begins(is_replay)
                 try:
                     yield value
                 except GeneratorExit:
                     self.leave(last_iteration, is_final=True)
                     raise
-                if self._latest_pass is not last_iteration:
+                if self._latest_iteration is not last_iteration:
                     raise ConfigError("loops over run.steps() or run.batches() cannot be nested")
                 if self.current is None:  # The script has paused this loop, to call `Run.map`.
                     self._is_in_loop = True
                     if not last_iteration.is_step:
-                        self._loops.pass_ends(is_step=False)
+                        self._loops.iteration_ends(is_step=False)
                     continue
-                if last_iteration.state is PassState.LEFT:
-                    last_iteration.state = PassState.RETURNED
+                if last_iteration.state is IterationState.LEFT:
+                    last_iteration.state = IterationState.RETURNED
                 self._is_in_loop = True
                 if not (last_iteration.reduced or is_replay):
-                    self._check_passed(may_pass)
-                    passes += 1
-                self._pass_ends()
+                    self._check_omitted_reduce(may_omit_reduce)
+                    unreduced_count += 1
+                self._iteration_ends()
                 if self._interrupts.is_waiting and not self._has_pending_gradient():
                     self._interrupts.deliver()
                 if is_replay and last_iteration.reduced:
                     break
-            if passes > 1 and steps == self._replica.position and not self._loops.was_stopped:
+            if (
+                unreduced_count > 1
+                and steps == self._replica.position
+                and not self._loops.was_stopped
+            ):
                 self._check_loop_without_step(gradients)
             self._loop_ends(last_iteration)
         except GeneratorExit:
@@ -302,9 +306,9 @@ class Iterations:
 
     @never_compiled
     def leave(self, iteration: Iteration | None, is_final: bool) -> None:
-        """Runs when the program leaves a loop in this pass; `is_final` if it cannot return.
+        """Runs when the program leaves a loop in this iteration; `is_final` if it cannot return.
 
-        The cause may be an error, so only the program's next call ends the pass.
+        The cause may be an error, so only the program's next call ends the iteration.
         """
         if iteration is None or iteration is not self.current:
             return
@@ -315,7 +319,7 @@ class Iterations:
 
     def _loop_is_left(self, iteration: Iteration) -> None:
         """Runs when the program leaves a loop early, as by `break` or an exception."""
-        iteration.state = PassState.LEFT
+        iteration.state = IterationState.LEFT
         self._is_in_loop = False
         self._skipping.close()
         # After an error of the GPU, these calls fail, too, and must not hide that error.
@@ -326,9 +330,9 @@ class Iterations:
         self._loops.loop_ends()
 
     def end_left_loop(self) -> None:
-        """Ends the last pass of a loop that the program has left, and delivers a held signal."""
+        """Ends the last iteration of a loop that the program has left, and delivers a held signal."""
         if self.current is not None:
-            self._pass_ends()
+            self._iteration_ends()
             self._is_in_loop = False
             self.equalize()
         self._store_if_due()
@@ -340,7 +344,7 @@ class Iterations:
             self._session.loop_ends(is_last=not self._loops.epochs_left)
 
     def remove_effect(self, iteration: Iteration) -> None:
-        """Lets the rest of a pass change none of the script's objects."""
+        """Lets the rest of an iteration change none of the script's objects."""
         if iteration.undo is None:
             iteration.undo = self._objects.undoer(self._is_manual())
 
@@ -355,7 +359,7 @@ class Iterations:
                 return
         if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
             state = None if self.current is None else self.current.state
-            self._was_left_by_signal = state in (PassState.LEFT, PassState.RETURNED)
+            self._was_left_by_signal = state in (IterationState.LEFT, IterationState.RETURNED)
         self._is_store_due = True
         self._store_if_due()
 
@@ -369,10 +373,10 @@ class Iterations:
             if current is not None:
                 current.until_reduced.close()
 
-    # One pass.
+    # One iteration.
 
-    def _pass_begins(self, is_replay: bool) -> Iteration:
-        iteration = self.current = self._latest_pass = Iteration(is_replay)
+    def _iteration_begins(self, is_replay: bool) -> Iteration:
+        iteration = self.current = self._latest_iteration = Iteration(is_replay)
         self._was_left_by_signal = False
         if is_replay:
             iteration.undo = self._undoer_of_replay()
@@ -380,8 +384,8 @@ class Iterations:
             self._session.step_begins()
         return iteration
 
-    def _check_passed(self, may_pass: bool) -> None:
-        if not may_pass:
+    def _check_omitted_reduce(self, may_omit_reduce: bool) -> None:
+        if not may_omit_reduce:
             raise ConfigError(
                 f"step {self.step} has ended without run.all_reduce(). Call it in every step, "
                 "also in one that the optimizer then skips"
@@ -399,18 +403,18 @@ class Iterations:
         gradients = self._objects.gradients()
         return [*map(id, gradients)], versions_of(gradients)
 
-    def _pass_ends(self) -> None:
+    def _iteration_ends(self) -> None:
         iteration = self.current
         assert iteration is not None
         session = self._session
         self._restore(iteration)
         if not iteration.is_replay and (iteration.is_step or not iteration.is_left):
-            self._loops.pass_ends(iteration.is_step)
+            self._loops.iteration_ends(iteration.is_step)
         if session is not None and not iteration.is_replay:
             if iteration.is_step:
                 session.step_ends(bool(iteration.stepped), self._loops.items_left)
             elif not (iteration.reduced or iteration.is_left):
-                session.batch_is_passed()
+                session.batch_ends_unreduced()
             if not iteration.is_left:
                 session.step_may_begin()
         self.current = None
@@ -427,13 +431,15 @@ class Iterations:
         loops.loop_ends()
         if last_iteration is not None and (last_iteration.is_replay or not last_iteration.reduced):
             # The script may reduce the rest of an accumulation after its loop.
-            self.current = Iteration(share=last_iteration.share, state=PassState.AFTER_LOOP)
+            self.current = Iteration(share=last_iteration.share, state=IterationState.AFTER_LOOP)
             if self._session is not None and last_iteration.is_replay:
                 self._session.step_begins()
         elif loops.was_stopped or loops.is_behind:
             # Such a call has no gradient to reduce here, and must have no effect.
             share = Share(1, [0], False)
-            self.current = Iteration(share=share, state=PassState.AFTER_LOOP, undo=lambda: None)
+            self.current = Iteration(
+                share=share, state=IterationState.AFTER_LOOP, undo=lambda: None
+            )
         self.equalize()
 
     def _is_manual(self) -> bool:

@@ -3,7 +3,7 @@
 A program may have several loops. On a newcomer, the loops that the run has completed yield nothing,
 and the state is loaded again when the newcomer reaches the loop that the other machines are in.
 
-A *pass* is one iteration of a loop's body. To *meet* is to run the rendezvous before a step.
+An *iteration* is one run of a loop's body. To *meet* is to run the rendezvous before a step.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ STARTS_OVER = (
     "Choose the data by the step's number, or use run.batches()"
 )
 MAX_REPLAYS = 64
-"""A loop that accumulates needs several passes to reach `all_reduce`, and to assign its results."""
+"""A loop that accumulates needs several iterations to reach `all_reduce`, and to assign its results."""
 MAX_LOOPS_AFTER_END = 100_000
 _END = object()
 
 
 class Item(NamedTuple):
-    """The value that a loop yields for one pass through its body.
+    """The value that a loop yields for one run of its body.
 
     Args:
         value: the step's number, or the whole batch.
-        is_replay: whether the pass must have no effect. A program that resumes after the last step
-            of a loop makes such passes until one calls `all_reduce`, since the code after the loop
+        is_replay: whether the iteration must have no effect. A program that resumes after the last step
+            of a loop makes such iterations until one calls `all_reduce`, since the code after the loop
             may read its variables.
     """
 
@@ -96,20 +96,20 @@ class Loops:
         return self._replica.loop_position.loop > self._loop_count
 
     def steps(self, start: int, stop: int) -> Iterator[Item]:
-        """Yields the number of each step; the caller then calls `pass_ends`."""
+        """Yields the number of each step; the caller then calls `iteration_ends`."""
         self._loop_begins(start)
         while self._replica.loop_position.index < stop and self._meet():
             index = self._replica.loop_position.index
             if index < stop:
                 self.items_left = (stop - start) * self.epochs_left + stop - index - 1
-                self._pass_begins(start)
+                self._iteration_begins(start)
                 yield Item(index)
-        if self._lacks_pass(start):
-            self._pass_begins(start)
+        if self._lacks_iteration(start):
+            self._iteration_begins(start)
             yield Item(self._replica.loop_position.index - 1, is_replay=True)
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Item]:
-        """Yields each whole batch; the caller then calls `pass_ends`."""
+        """Yields each whole batch; the caller then calls `iteration_ends`."""
         self._loop_begins(0)
         self._generators = _loader_generators(unwrapped_loader(loader))
         length = None
@@ -121,7 +121,7 @@ class Loops:
         while True:
             # No newcomer should read a whole epoch only to find its end.
             is_at_end = opened_at is not None and opened_at.index == length
-            if not (is_at_end or self._meet() or self._lacks_pass(0)):
+            if not (is_at_end or self._meet() or self._lacks_iteration(0)):
                 return
             position = self._replica.loop_position
             if position is not opened_at:  # A state has been loaded.
@@ -133,10 +133,10 @@ class Loops:
             if self._session is not None and not position.first_data and not position.index:
                 position.first_data = [checksum_of_data(batch)]
             self.items_left = length and (1 + self.epochs_left) * length - position.index - 1
-            self._pass_begins(0)
+            self._iteration_begins(0)
             yield Item(batch)
-        if first_batch is not _END and self._lacks_pass(0):
-            self._pass_begins(0)
+        if first_batch is not _END and self._lacks_iteration(0):
+            self._iteration_begins(0)
             for _ in range(min(self._replica.loop_position.index, MAX_REPLAYS)):
                 yield Item(first_batch, is_replay=True)
 
@@ -185,7 +185,7 @@ class Loops:
         elif len(first_data) < 2:
             first_data.append(checksum_of_data(data))
 
-    def pass_ends(self, is_step: bool) -> None:
+    def iteration_ends(self, is_step: bool) -> None:
         """Counts the item that was yielded last; `is_step` if it has reduced a gradient."""
         self._replica.loop_position.advance(is_step)
         self._is_met = False
@@ -194,7 +194,7 @@ class Loops:
         """Returns the position at which the program has left the current loop.
 
         Args:
-            is_step: whether the last pass is a step that has not been counted yet.
+            is_step: whether the last iteration is a step that has not been counted yet.
             is_over: False if the program may enter the loop again.
         """
         position = self._replica.loop_position
@@ -279,7 +279,7 @@ class Loops:
         if self._session is not None:
             self._session.step_may_begin()
 
-    def _pass_begins(self, start: int) -> None:
+    def _iteration_begins(self, start: int) -> None:
         position = self._replica.loop_position
         self._is_resumed_step = position is not self._yielded_at and position.index > start
         if self._session is not None and position is not self._yielded_at:
@@ -289,7 +289,7 @@ class Loops:
         self._yielded_at = position
         self._has_yielded = True
 
-    def _lacks_pass(self, start: int) -> bool:
+    def _lacks_iteration(self, start: int) -> bool:
         """Returns whether the run has taken steps in the current loop, but this program has not."""
         is_here = not (self.is_behind or self.was_stopped)
         return is_here and not self._has_yielded and self._replica.loop_position.index > start

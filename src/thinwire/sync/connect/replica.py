@@ -71,7 +71,7 @@ class LoopPosition:
     loader_rng: list[torch.Tensor] = field(default_factory=list)
 
     def advance(self, is_step: bool) -> None:
-        """Counts a pass through the loop's body. It is a step if it has reduced a gradient."""
+        """Counts an iteration of the loop. It is a step if it has reduced a gradient."""
         self.steps += is_step
         self.index += 1
 

@@ -1,6 +1,6 @@
 """`connect` and `Run`. Calls in the wrong order raise an error, even on a single machine.
 
-A *pass* is one iteration of the loop's body. A *share* is the part of a step's samples or
+An *iteration* is one run of the loop's body. A *share* is the part of a step's samples or
 micro-batches that one machine computes, and a `Cut` says how a step can be divided into shares.
 """
 
@@ -211,7 +211,7 @@ class Run:
         numbers = range(start) if stop is None else range(start, stop)
         self._check_open()
         items = self._loops.steps(numbers.start, numbers.stop)
-        loop = self._iterations.loop(items, may_pass=False)
+        loop = self._iterations.loop(items, may_omit_reduce=False)
         return LoopIterator(loop, numbers.__len__, self._iterations)
 
     @never_compiled
@@ -229,7 +229,7 @@ class Run:
         """Yields this machine's share of each batch. It replaces `steps` and `split`.
 
         A batch is a step if the loop calls `all_reduce` in it. Without that call, its gradient
-        accumulates. If one machine passes a batch in which the others call `all_reduce`, all leave
+        accumulates. If one machine omits the call in a batch in which the others make it, all leave
         that batch out.
 
         Args:
@@ -257,8 +257,8 @@ class Run:
             return samples
         self._loops.meet_before_first_loop()
         current = self._iterations.current
-        is_in_pass = current is not None and not current.is_left
-        return self._session.share_of(self._sample_cut(samples), is_in_pass)
+        is_in_iteration = current is not None and not current.is_left
+        return self._session.share_of(self._sample_cut(samples), is_in_iteration)
 
     @never_compiled
     def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
@@ -431,7 +431,7 @@ class Run:
     def _shares_of_batches(
         self, loader: Iterable[T], layout: BatchLayout
     ) -> Generator[T, None, None]:
-        for batch in self._iterations.loop(self._loops.batches(loader), may_pass=True):
+        for batch in self._iterations.loop(self._loops.batches(loader), may_omit_reduce=True):
             step = self._iterations.current_for("run.batches()")
             fields = layout.find_fields(batch)
             share = self._assign_share(step, self._sample_cut(fields[0].samples), batch)
@@ -450,7 +450,7 @@ class Run:
         return Cut("sample", samples, min_samples)
 
     def _active_session(self, step: Iteration) -> Session | None:
-        """Returns the session, unless the other machines take no part in this pass."""
+        """Returns the session, unless the other machines take no part in this iteration."""
         return self._session if step.undo is None else None
 
     def _assign_share(self, step: Iteration, cut: Cut, data: Any) -> Share:
@@ -472,8 +472,8 @@ class Run:
     ) -> dict[str, float]:
         """Reduces the gradients for `all_reduce`, and returns the metrics of the whole step.
 
-        If the pass is a replay, or its batch is left out, the gradients are zeroed, and the rest of
-        the pass has no effect. A replay then returns the stored metrics of the last step, and a
+        If the iteration is a replay, or its batch is left out, the gradients are zeroed, and the rest of
+        the iteration has no effect. A replay then returns the stored metrics of the last step, and a
         batch that is left out returns zeros.
         """
         assert step.share is not None

@@ -5,9 +5,7 @@ is a process beside the script that sends the machine's heartbeats. To *meet* is
 rendezvous before a step. A *plan* gives each machine its share of a step, and a `Cut` says into
 which items (samples or micro-batches) the step can be divided.
 
-An *iteration* is one run of the loop's body. In `last_pass_begins` and `passes`, a *pass* is a
-backward pass. In `batch_is_passed` and `step_is_passed`, *passed* means that the loop has gone by
-a batch or a step without a gradient exchange.
+An *iteration* is one run of the loop's body.
 """
 
 from __future__ import annotations
@@ -108,7 +106,7 @@ class Session:
         tracker: keeps the status for the launcher.
         accumulation: tracks the gradient that has not been applied yet.
         carried: watches for a state that the model carries between batches.
-        catch_up: holds back the program's output while it passes through completed loops.
+        catch_up: holds back the program's output while it fast-forwards through completed loops.
         is_skipped: whether some gradient of the current step is not finite.
     """
 
@@ -268,9 +266,9 @@ class Session:
         # A new group's members all know each other, so they start with equal shares right away.
         return plan._replace(shares=tuple(int(m in group.members) for m in range(len(plan.shares))))
 
-    def batch_is_passed(self) -> None:
+    def batch_ends_unreduced(self) -> None:
         """Runs after a loop's body that has not called `all_reduce`."""
-        self.accumulation.batch_is_passed()
+        self.accumulation.batch_ends_unreduced()
         self.tracker.shows_life()
 
     def step_ends(self, has_stepped: bool, batches_left: int | None) -> None:
