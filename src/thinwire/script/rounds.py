@@ -36,7 +36,7 @@ class StateKeeper(ABC):
         earlier_steps: the number of steps that the run took before these rounds began.
         counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
-        passes_step: whether the current step must have no effect, since the run has already taken
+        is_fast_forwarding: whether the current step must have no effect, since the run has already taken
             it and the script is only catching up.
         has_other_weights: whether the script's weights differed from the global model that has
             replaced them.
@@ -50,7 +50,7 @@ class StateKeeper(ABC):
     earlier_steps = 0
     counts_skips = True
     run_has_ended = False
-    passes_step = False
+    is_fast_forwarding = False
     has_other_weights = False
     has_closing_rounds = True
     shares_guesses = False
@@ -228,7 +228,7 @@ class ScriptRounds(HookedRounds):
         """
         keeper = self.state_keeper
         self._idle_rounds = 0
-        if keeper.passes_step:
+        if keeper.is_fast_forwarding:
             self.script_steps += 1
             keeper.step_ends()
             self.skips.forget()

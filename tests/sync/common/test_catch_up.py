@@ -1,4 +1,4 @@
-"""A script that passes through the run's steps leaves no false history."""
+"""A script that fast-forwards through the run's steps leaves no false history."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire.cli.join.passed_files import remove_passed_files
+from thinwire.cli.join.fast_forward import remove_fast_forward_files
 from thinwire.coordination.machine.channel import FolderChannel
 from thinwire.sync.common.catch_up import CatchUpWatch
 
@@ -25,7 +25,7 @@ def watch(tmp_path, monkeypatch):
 
 
 def files_left() -> list[str]:
-    remove_passed_files(Path("../channel"))
+    remove_fast_forward_files(Path("../channel"))
     return sorted(path.as_posix() for path in Path().rglob("*"))
 
 
@@ -97,7 +97,7 @@ def test_the_lines_of_logs_go_to_other_files(watch) -> None:
 def test_printed_lines_are_marked_and_the_steps_are_logged(watch, capsys, caplog) -> None:
     caplog.set_level("INFO", "thinwire")
     watch.hold_output()
-    watch.step_is_passed(2)
+    watch.step_is_fast_forwarded(2)
     print("loss", 1, "\nloss", 2)
     watch.end(1200)
     print("loss", 3)

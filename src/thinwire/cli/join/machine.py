@@ -38,10 +38,10 @@ from thinwire.cli.join.command import (
 )
 from thinwire.cli.join.experiment import NewExperiment
 from thinwire.cli.join.failover import Failover, Service
+from thinwire.cli.join.fast_forward import remove_fast_forward_files
 from thinwire.cli.join.host import Admission, Claim, Command, OtherMachines, RunProgress
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
-from thinwire.cli.join.passed_files import remove_passed_files
 from thinwire.cli.join.peer_port import RealPeerPort
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import Server
@@ -366,7 +366,7 @@ class _RealCommand:
             return code
         finally:
             reminder.cancel()
-            remove_passed_files(self.channel.folder)
+            remove_fast_forward_files(self.channel.folder)
             traffic.on_count = None
 
     def signal(self, number: int) -> None:

@@ -29,10 +29,10 @@ from thinwire.cli.invite import invitation_in, key_of_listener
 from thinwire.cli.join.changes import record_inputs
 from thinwire.cli.join.child import has_exited
 from thinwire.cli.join.command import redact_secrets
+from thinwire.cli.join.fast_forward import remove_fast_forward_files
 from thinwire.cli.join.host import Admission, Command
 from thinwire.cli.join.machine import RealHost, run_machine
 from thinwire.cli.join.options import JoinOptions, parse_join_options, parse_peer_port
-from thinwire.cli.join.passed_files import remove_passed_files
 from thinwire.coordination.machine.channel import STOPPING, FolderChannel
 from thinwire.errors import ConfigError
 from thinwire.sync.connect.sidecar import Ending, Request
@@ -101,7 +101,7 @@ class _Parent:
         REAL.start_thread(self._await_ending, "thinwire-parent")
         REAL.start_thread(self._await_death, "thinwire-parent")
         self._has_ended.wait()
-        remove_passed_files(self.channel.folder)
+        remove_fast_forward_files(self.channel.folder)
         if self._ending.is_interrupted:
             self.stopped_by = signal.SIGINT
             self.signal(self.stopped_by)

@@ -15,7 +15,7 @@
     begun, trained  the last training that a process of the command has begun, and has finished
     saved           the last file in which the script has saved its model
     inputs.123      the `Inputs` of the process with this ID
-    passed.123      the files that this process has created while it was behind the run
+    behind.123      the files that this process has created while it was behind the run
     trains.123      the process with this ID has rounds
     signalled.123   that process's own signal handler has been called
     error.123       the error with which that process ended
@@ -49,7 +49,7 @@ UNDECIDED = "undecided"
 NEW_EXPERIMENT = "new_experiment"
 INPUTS = "inputs"
 SAVED = "saved"
-PASSED = "passed"
+BEHIND = "behind"
 SYNCHRONOUS = "synchronous"
 NO_PEER_PORT = "no_peer_port"
 FIRST_STEP = "first_step"

@@ -31,7 +31,7 @@ class StepSampler:
         leader: the planning object of the optimizer whose rounds choose the plans.
         plans: the run's latest plans, or all its plans if a loader is sharded. Empty before the
             run starts.
-        skims: whether the machine is passing through steps that need no training, and therefore
+        skims: whether the machine fast-forwards through steps that need no training, and therefore
             takes the smallest possible part of each.
     """
 

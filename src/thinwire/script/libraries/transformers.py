@@ -155,7 +155,7 @@ class JoinedCallback:
                     steps_of_epoch = ceil(self._batches_of_epoch / window)
                 windows = TrainerWindows(self._trainer, data, role, steps_of_epoch, self._undo)
                 self._windows = windows
-                self._steps_of_epoch = inf if windows.passes_epochs else steps_of_epoch
+                self._steps_of_epoch = inf if windows.fast_forwards_epochs else steps_of_epoch
         data.splitter.can_skip = self._windows is not None
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:

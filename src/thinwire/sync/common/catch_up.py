@@ -1,4 +1,9 @@
-"""Follows a script through the steps that the run has taken without it, and logs which they are."""
+"""Holds back the output of a script that fast-forwards, and logs which steps that covers.
+
+A machine that joins late loads the run's weights, but its script starts at its own first step. The
+script then *fast-forwards*: it runs the steps that the run has already taken, without training.
+Both `thinwire run` and `connect` report those steps to a `CatchUpWatch`.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +11,8 @@ from collections.abc import Callable
 
 from thinwire.base.log import LOG
 from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.fast_forward import FastForwardListing
 from thinwire.coordination.machine.inputs import stamp_of
-from thinwire.coordination.machine.passed import PassedListing
 from thinwire.sync.common.held_output import PREFIX, SUFFIX, HeldOutput
 
 BEGINS = (
@@ -25,12 +30,12 @@ class CatchUpWatch:
         is_loading: see `HeldOutput`.
 
     Attributes:
-        first_step: the first step that the script is passing through; 0 while it is not behind.
+        first_step: the first step that the script fast-forwards; 0 while it is not behind.
     """
 
     def __init__(self, channel: Channel, is_loading: Callable[[], bool] = lambda: False) -> None:
         self.first_step = 0
-        self._listing = PassedListing(channel)
+        self._listing = FastForwardListing(channel)
         self._is_loading = is_loading
         self._output: HeldOutput | None = None
 
@@ -39,7 +44,7 @@ class CatchUpWatch:
         """Whether the script's output is being held back."""
         return self._output is not None
 
-    def step_is_passed(self, step: int) -> None:
+    def step_is_fast_forwarded(self, step: int) -> None:
         """Runs after a step that has not trained."""
         self.first_step = self.first_step or step
         if self._output is not None:
@@ -53,7 +58,7 @@ class CatchUpWatch:
             self._output = HeldOutput(self._is_loading, self._listing)
 
     def end(self, last_step: int, logs: bool = True) -> None:
-        """Runs when the script has caught up, or has ended. `last_step` was the last one passed."""
+        """Runs when the script has caught up, or has ended, after fast-forwarding `last_step`."""
         if (output := self._output) is not None:
             output.close()
             self._output = None

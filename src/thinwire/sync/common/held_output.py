@@ -1,4 +1,4 @@
-"""Holds back what a script writes while it passes through steps that the run has already taken.
+"""Holds back what a script writes while it fast-forwards through steps that the run has taken.
 
 The script then has the weights of a later step than it believes, so its checkpoints and metrics
 would be false. It must still find the files that it has written, since it may rename or load them.
@@ -35,8 +35,8 @@ import torch
 from thinwire.base.callers import package_of
 from thinwire.base.command import command_options
 from thinwire.base.heap import objects_of
+from thinwire.coordination.machine.fast_forward import FastForwardListing, hidden_path
 from thinwire.coordination.machine.inputs import is_cache
-from thinwire.coordination.machine.passed import PassedListing, hidden_path
 from thinwire.trainers.patch import replaced
 
 PREFIX = "[catching up] "
@@ -72,7 +72,7 @@ class HeldOutput:
     def __init__(
         self,
         is_loading: Callable[[], bool],
-        listing: PassedListing,
+        listing: FastForwardListing,
         is_trial: bool = False,
     ) -> None:
         self._is_trial = is_trial
@@ -98,7 +98,7 @@ class HeldOutput:
         self._mute_metrics()
 
     def step_ends(self) -> None:
-        """Runs after each step that the script has passed through."""
+        """Runs after each step that the script has fast-forwarded."""
         self._spared.clear()
         self._open_files = [entry for entry in self._open_files if entry[0]() is not None]
 

@@ -211,14 +211,14 @@ class Session:
             )
         if catch_up is None or catch_up.state is None:
             return None
-        self._stepper.step_is_passed()
+        self._stepper.step_is_fast_forwarded()
         return catch_up.state.entries
 
     def load(self, state: Mapping[str, Any], loop: int) -> None:
         """Loads a state that `meet` has returned. `loop` is the program's current loop."""
         if self._resume_points is not None:
             self._resume_points.forget()
-        self.catch_up.step_is_passed(self._replica.position + 1)
+        self.catch_up.step_is_fast_forwarded(self._replica.position + 1)
         self._replica.load(state, loop)
         self.accumulation.restart()
         self._agreement.state_is_loaded()

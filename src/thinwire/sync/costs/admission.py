@@ -31,7 +31,7 @@ MIN_SLOW_PROBES = 3
 FIRST_STEP_ERROR = 2.0
 """The factor by which a machine may be faster than its first step suggests."""
 MIN_PROGRESS = 0.25
-"""A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
+"""A newcomer gains on the run if fast-forwarding its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
 """The bytes per parameter that a newcomer receives with local steps: the weights."""
 STATE_BYTES = 12

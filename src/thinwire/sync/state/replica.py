@@ -22,8 +22,8 @@ class Replica(Protocol):
     """The callbacks that a `Manager` is given."""
 
     can_skip: bool
-    """Whether the script can fast-forward its loop to the run's step. If it cannot, it must iterate
-    through the steps that it has missed."""
+    """Whether the script can jump to the run's step. If it cannot, it must fast-forward through
+    the steps that it has missed."""
 
     @property
     def steps(self) -> Steps:

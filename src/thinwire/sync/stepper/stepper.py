@@ -338,7 +338,7 @@ class Stepper:
             self._samples.append(sample)
             self._summary.add_sample(sample)
 
-    def step_is_passed(self) -> None:
+    def step_is_fast_forwarded(self) -> None:
         """Records a step that the script runs without training, since the run has taken it."""
         self._exchanges = []
         self._first_step = None

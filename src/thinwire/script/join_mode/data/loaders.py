@@ -525,7 +525,7 @@ class MachineData:
                 return True
         return self.is_split(role)
 
-    def pass_over_epoch(self) -> None:
+    def fast_forward_epoch(self) -> None:
         """Advances a trainer's loaders by one epoch, without loading any sample."""
         for loader in self.roles.declared_loaders():
             role = self.roles.of(loader)

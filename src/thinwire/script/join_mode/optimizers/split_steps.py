@@ -1,7 +1,7 @@
 """Tracks the split steps of one optimizer with rounds: their weights, times and speedup.
 
-A step is *idle* if other machines cover its samples. It is *passed* if the script only runs through
-it to catch up with the run. The *baseline* is the time that a single machine would take.
+A step is *idle* if other machines cover its samples. It is *fast-forwarded* if the script only runs
+through it to catch up with the run. The *baseline* is the time that a single machine would take.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class SplitSteps:
         self._steps += 1
         self._timer.step_ends(step)
 
-    def step_is_passed(self) -> None:
+    def step_is_fast_forwarded(self) -> None:
         """Discards the parts and time of a step that the script ran through without training."""
         self._counts = self._data.activity.counts
         self._seen_parts = self._splitter.count

@@ -484,10 +484,12 @@ class StateInStore(StateKeeper):
         if self._data_error:
             raise ConfigError(self._data_error)
         data = self._data
-        self.passes_step = data.splits_steps and not data.has_trainer and self.steps_behind > 0
-        if self.passes_step and not self._saved_rates:
+        self.is_fast_forwarding = (
+            data.splits_steps and not data.has_trainer and self.steps_behind > 0
+        )
+        if self.is_fast_forwarding and not self._saved_rates:
             self._shrink_gradients()
-        if (self.passes_step or self.step_counter.is_idle) and not self._saved_rates:
+        if (self.is_fast_forwarding or self.step_counter.is_idle) and not self._saved_rates:
             # The weights do not change, and a new optimizer's state warms up for later steps.
             self._set_rates([0.0] * len(self._rounds.inner.param_groups))
         most_advanced = self.most_advanced
@@ -552,8 +554,8 @@ class StateInStore(StateKeeper):
             call()
         if data.splits_steps and not data.has_trainer:
             data.step_sampler.skims = self.steps_behind > MAX_READ_AHEAD
-        if self.passes_step:
-            self.step_counter.step_is_passed()
+        if self.is_fast_forwarding:
+            self.step_counter.step_is_fast_forwarded()
             return
         if rounds.global_model_state.model.read:
             self._script_saves()

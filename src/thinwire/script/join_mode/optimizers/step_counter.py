@@ -181,10 +181,10 @@ class StepCounter:
         if self._split is not None:
             self._split.step_ends()
 
-    def step_is_passed(self) -> None:
+    def step_is_fast_forwarded(self) -> None:
         """Runs after a step that the script has run through without training."""
         if self._split is not None:
-            self._split.step_is_passed()
+            self._split.step_is_fast_forwarded()
 
     def _update_step_ratio(self) -> None:
         """Tells the worker the ratio of a single machine's step count to this run's step count."""

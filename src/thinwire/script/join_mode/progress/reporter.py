@@ -54,7 +54,7 @@ class Reporter:
         counts: the sample counts of all machines.
 
     Attributes:
-        catch_up: holds back the script's output while it passes through the run's steps.
+        catch_up: holds back the script's output while it fast-forwards to the run's step.
     """
 
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
@@ -156,18 +156,18 @@ class Reporter:
         self._forget_signals(now)
         self.tracker.step_ends()
 
-    def follow_catch_up(self, was_passed: bool, is_behind: bool) -> None:
+    def follow_catch_up(self, was_fast_forwarded: bool, is_behind: bool) -> None:
         """Runs after each step that has not trained, and after the next one that has.
 
         Args:
-            was_passed: whether the script has only passed through the step.
+            was_fast_forwarded: whether the script has run the step without training.
             is_behind: whether the weights still belong to a later step.
         """
         step = self._status.step
-        if was_passed:
-            self.catch_up.step_is_passed(max(1, step))
+        if was_fast_forwarded:
+            self.catch_up.step_is_fast_forwarded(max(1, step))
         if not is_behind:
-            self.catch_up.end(step - (not was_passed), logs=self.tracker.reports)
+            self.catch_up.end(step - (not was_fast_forwarded), logs=self.tracker.reports)
         elif not self._data.has_trainer:  # A trainer skips the steps, and their checkpoints.
             self.catch_up.hold_output(logs=self.tracker.reports)
 

@@ -322,15 +322,15 @@ class LocalStepping(Stepping):
         self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
         if self._reporter is not None:
             keeper = _keeper(rounds)
-            self._reporter.is_behind(keeper.steps_behind, trains=not keeper.passes_step)
+            self._reporter.is_behind(keeper.steps_behind, trains=not keeper.is_fast_forwarding)
             step_weight = float(keeper.step_counter.scale or 1)
             last_step = round(keeper.step_counter.last_step * step_weight)
             self._reporter.stepped(
                 keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
             )
-            if keeper.passes_step or self._reporter.catch_up.first_step:
-                is_behind = keeper.passes_step and keeper.steps_behind > 0
-                self._reporter.follow_catch_up(keeper.passes_step, is_behind)
+            if keeper.is_fast_forwarding or self._reporter.catch_up.first_step:
+                is_behind = keeper.is_fast_forwarding and keeper.steps_behind > 0
+                self._reporter.follow_catch_up(keeper.is_fast_forwarding, is_behind)
 
     def _scored(self) -> None:
         self._train_mode.start()

@@ -484,7 +484,7 @@ class SyncSession:
             # The next gradient belongs to the run's weights, and after a resume it is the only one.
             self._has_gradient = part.fraction == 1
             if stepper is not None:
-                stepper.step_is_passed()
+                stepper.step_is_fast_forwarded()
             self._losses.clear()
             return
         if self.in_group:

@@ -84,7 +84,7 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
 
 
 def can_catch_up(optimizer: Optimizer) -> bool:
-    """Returns whether a script could load the run's state, and pass through steps untrained."""
+    """Returns whether a script could load the run's state, and fast-forward to its step."""
     is_stand_in = isinstance(optimizer, ManualSteps | BackwardSteps)
     return not (is_stand_in or in_backward() or _is_sharded(optimizer) or OPEN_BLOCKS)
 

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from thinwire.base.command import ON_CONNECT
 from thinwire.base.private_apis.torch import never_compiled
 from thinwire.base.system import REAL
-from thinwire.coordination.machine.passed import PassedListing
+from thinwire.coordination.machine.fast_forward import FastForwardListing
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, VARIABLE, TrialResult
 from thinwire.coordination.plans.plan import Plan
 from thinwire.local_steps.worker.held import params_of, training_in
@@ -64,7 +64,7 @@ def held_output() -> HeldOutput | None:
     if VARIABLE not in os.environ or channel is None:
         return None
     ON_CONNECT.append(partial(end_trial, TrialResult(failure=USES_CONNECT)))
-    return HeldOutput(lambda: False, PassedListing(channel), is_trial=True)
+    return HeldOutput(lambda: False, FastForwardListing(channel), is_trial=True)
 
 
 def _write(result: TrialResult) -> None:

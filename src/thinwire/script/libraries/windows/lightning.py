@@ -115,7 +115,7 @@ class FitWindows(Iterator[Any]):
         while self.skipped >= (steps := steps_of_epoch(trainer)) > 0 and not trainer.should_stop:
             self._count_skipped(trainer.num_training_batches, int(steps))
             _advance(epochs, 1)
-            self._data.pass_over_epoch()
+            self._data.fast_forward_epoch()
 
     def _validate_unless_on_way(self) -> Any:
         return [] if self.is_on_way else self._validate()

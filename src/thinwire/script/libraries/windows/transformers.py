@@ -45,7 +45,7 @@ class TrainerWindows:
         skipped: the number of steps that the trainer has skipped, but whose batches are not yet
             dropped.
         is_on_way: whether the trainer has skipped to the run's step, and has yet to train there.
-        passes_epochs: whether the trainer can skip beyond its current epoch.
+        fast_forwards_epochs: whether the trainer can skip beyond its current epoch.
     """
 
     def __init__(
@@ -62,8 +62,11 @@ class TrainerWindows:
         self.skipped = 0
         self.is_on_way = False
         self._steps_of_epoch = steps_of_epoch
-        self.passes_epochs = steps_of_epoch < math.inf and hasattr(trainer, RUN_EPOCH)
-        for name, unless in ((RUN_EPOCH, self._passes_epoch), (LOG_SAVE_EVALUATE, self._is_on_way)):
+        self.fast_forwards_epochs = steps_of_epoch < math.inf and hasattr(trainer, RUN_EPOCH)
+        for name, unless in (
+            (RUN_EPOCH, self._fast_forwards_epoch),
+            (LOG_SAVE_EVALUATE, self._is_on_way),
+        ):
             if hasattr(trainer, name):
                 call = partial(_call_unless, unless, getattr(trainer, name))
                 undo.enter_context(replaced(trainer, name, call))
@@ -90,12 +93,12 @@ class TrainerWindows:
     def _is_on_way(self) -> bool:
         return self.is_on_way
 
-    def _passes_epoch(self) -> bool:
+    def _fast_forwards_epoch(self) -> bool:
         """Skips the next epoch if the run has taken all its steps; returns whether it did."""
         if self.skipped < self._steps_of_epoch:
             return False
         self.skipped -= int(self._steps_of_epoch)
-        self._data.pass_over_epoch()
+        self._data.fast_forward_epoch()
         return True
 
     def _next_window(self, source: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
@@ -107,7 +110,7 @@ class TrainerWindows:
             Its token count is this machine's count, multiplied by `Window.scale`.
         """
         # An epoch without any batch would end the training.
-        if self.passes_epochs or not self._is_new_epoch:
+        if self.fast_forwards_epochs or not self._is_new_epoch:
             self._drop_skipped(source)
         self._is_new_epoch = False
         if self._cut is None:

@@ -1,7 +1,7 @@
-"""Lists the files of a script whose output is held back, for its launcher to clean up.
+"""Lists the files that a script writes while it fast-forwards, for its launcher to clean up.
 
 Each entry is a flag of the channel, so it survives if the script is killed, and is cheap to add.
-See sync/common/held_output.py and cli/join/passed_files.py.
+See sync/common/held_output.py and cli/join/fast_forward.py.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire.coordination.machine.channel import PASSED, Channel
+from thinwire.coordination.machine.channel import BEHIND, Channel
 
 _NUMBERS = count()
 
 
-class PassedPath(NamedTuple):
+class FastForwardPath(NamedTuple):
     """One entry of the list. A later entry for the same path replaces an earlier one.
 
     Args:
@@ -32,7 +32,7 @@ class PassedPath(NamedTuple):
     is_hidden: bool = False
 
 
-class PassedListing:
+class FastForwardListing:
     """Adds entries to the list in a channel."""
 
     def __init__(self, channel: Channel) -> None:
@@ -40,14 +40,14 @@ class PassedListing:
 
     def add(self, path: Path, stamp: str | None = None) -> None:
         """Lists a path that the script has created."""
-        self._mark(PassedPath(str(path), stamp))
+        self._mark(FastForwardPath(str(path), stamp))
 
     def add_hidden(self, path: Path) -> None:
         """Lists a true file that is about to be hidden, since the script insists on its removal."""
-        self._mark(PassedPath(str(path), is_hidden=True))
+        self._mark(FastForwardPath(str(path), is_hidden=True))
 
-    def _mark(self, entry: PassedPath) -> None:
-        self._channel.mark(f"{PASSED}.{os.getpid()}.{next(_NUMBERS):09}", json.dumps(entry))
+    def _mark(self, entry: FastForwardPath) -> None:
+        self._channel.mark(f"{BEHIND}.{os.getpid()}.{next(_NUMBERS):09}", json.dumps(entry))
 
 
 def hidden_path(path: Path) -> Path:
@@ -55,10 +55,10 @@ def hidden_path(path: Path) -> Path:
     return path.with_name(f".thinwire-kept-{path.name}")
 
 
-def read_passed(channel_folder: Path) -> list[PassedPath]:
+def read_listing(channel_folder: Path) -> list[FastForwardPath]:
     """Returns the entries of a channel's list, in the order in which each process added them."""
     entries = []
-    for file in sorted(channel_folder.glob(f"{PASSED}.*")):
+    for file in sorted(channel_folder.glob(f"{BEHIND}.*")):
         with suppress(OSError, ValueError, TypeError):
-            entries.append(PassedPath(*json.loads(file.read_bytes())))
+            entries.append(FastForwardPath(*json.loads(file.read_bytes())))
     return entries

@@ -1,4 +1,4 @@
-"""Removes the files that a script has created while it only passed through the run's steps.
+"""Removes the files that a script has created while it fast-forwarded to the run's step.
 
 The script lists them in the channel; see sync/common/catch_up.py. They stay until the command has
 ended, since the script may still rename, load or remove them.
@@ -13,18 +13,18 @@ from pathlib import Path
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.cli.old_runs import shortest
+from thinwire.coordination.machine.fast_forward import hidden_path, read_listing
 from thinwire.coordination.machine.inputs import stamp_of
-from thinwire.coordination.machine.passed import hidden_path, read_passed
 
 MAX_NAMED = 3
 
 
-def remove_passed_files(channel_folder: Path) -> None:
+def remove_fast_forward_files(channel_folder: Path) -> None:
     """Removes each listed file that the script has not written again, and each emptied folder.
 
     It also restores the true files that were hidden from the script.
     """
-    entries = read_passed(channel_folder)
+    entries = read_listing(channel_folder)
     stamps = {entry.path: entry.stamp for entry in entries if not entry.is_hidden}
     removed: list[str] = []
     for path in sorted(stamps, reverse=True):  # A folder comes after its files.
