@@ -453,7 +453,7 @@ def test_a_replay_accepts_what_was_accepted_though_it_knows_the_entries_better(d
     same_state(again.state, hub.state)
 
 
-def test_a_turn_is_brief_where_nobody_needs_a_pass_over_the_model() -> None:
+def test_a_turn_is_brief_where_nobody_needs_a_loop_over_the_model() -> None:
     assert core(tw.Hub(downlink=STREAM)).is_brief
     assert core(tw.Hub(downlink=tw.Exact())).is_brief
     assert not core(tw.Hub(downlink=STREAM), tw.Sign()).is_brief

@@ -77,7 +77,7 @@ def apply(
 def _fused_kernel(
     outer: Outer, outer_state: OuterState, device: torch.device
 ) -> Callable[[Any, Tile], None] | None:
-    """Returns a function that does all of `apply` for a tile in one pass; None if there is none.
+    """Returns a function that does all of `apply` for a tile in one loop; None if there is none.
 
     The function reads and writes each vector once, which takes a third of the time.
     """

@@ -353,8 +353,8 @@ def keep_freed() -> bool:
 def set_aside() -> None:
     """Makes the garbage collector skip all objects that exist now, until `gc.unfreeze()`.
 
-    The collector makes a full pass only when new objects amount to a quarter of the old ones. A
-    server has imported so much that thousands of finished calls, and their memory, await that pass.
+    A full collection runs only when new objects amount to a quarter of the old ones. A
+    server has imported so much that thousands of finished calls, and their memory, wait for it.
     """
     gc.collect()
     gc.freeze()

@@ -70,7 +70,7 @@ _LARGEST = 1 << 31
 
 
 class Steps:
-    """Applies many updates in one pass, if the compressor's frames allow it.
+    """Applies many updates in one loop, if the compressor's frames allow it.
 
     That requires frames that list the indices of their elements and use a fixed-width code for
     each. Frames of other compressors are read one by one, and so is any malformed frame.
@@ -92,7 +92,7 @@ class Steps:
 
     @property
     def covers(self) -> bool:
-        """Whether updates of this compressor can be applied in one pass."""
+        """Whether updates of this compressor can be applied in one loop."""
         return self._shape is not None
 
     def norm(self, frame: bytes) -> float | None:
@@ -364,7 +364,7 @@ def infinite(name: str, member: Member) -> Rejected:
 
 
 TOGETHER, TOGETHER_BYTES = 64, 1 << 24
-"""The maximum updates and bytes that one pass applies. A rejected update starts a new pass."""
+"""The maximum updates and bytes that one loop applies. A rejected update starts a new loop."""
 T = TypeVar("T")
 
 
@@ -414,7 +414,7 @@ class Core:
 
     @property
     def is_brief(self) -> bool:
-        """Whether updates and replies usually need no pass over the whole model."""
+        """Whether updates and replies usually need no loop over the whole model."""
         return self._batched and self.room == inf
 
     @property
@@ -549,7 +549,7 @@ class Core:
             )
 
     def _ready(self, batch: Sequence[UpdateRequest]) -> list[tuple[UpdateRequest, Member, Updated]]:
-        """Returns the leading updates that one pass can apply, without checking their bodies.
+        """Returns the leading updates that one loop can apply, without checking their bodies.
 
         The reply to each is the same as if the later ones had not arrived.
         """

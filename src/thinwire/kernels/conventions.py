@@ -2,7 +2,7 @@
 
 All kernel implementations give the same sums, the same bytes, and the same errors for invalid
 bytes. They share the checks, too: Numba checks no bounds, so layouts are checked here. A check
-costs at most one pass over the groups or the indices, never one over a gradient. The checks use
+costs at most one loop over the groups or the indices, never one over a gradient. The checks use
 NumPy, whose operations on a few hundred numbers start several times faster than torch's.
 """
 

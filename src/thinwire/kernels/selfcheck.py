@@ -197,7 +197,7 @@ def variants() -> Iterator[tuple[str, Trial]]:
     """Yields more trials, by name, whose kernels depend on the length of a group or of a code."""
     for longest in (*HELD, HELD[-1] + 1):
         yield from _selections(longest)
-    # The second group is summed in two pieces. The first has only zeros, and so takes one pass.
+    # The second group is summed in two pieces. The first has only zeros, and so takes one loop.
     v, starts = host.zeros(CHUNK + 500), host.ints([0, CHUNK - 500, CHUNK + 500])
     v[-STARTS[-1] :] = vector()
     yield "two_levels of several pieces", lambda table, to: table.two_levels(to(v), starts)

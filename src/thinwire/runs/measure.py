@@ -46,7 +46,7 @@ class Measured:
     all of these ranks, but classes and norms cover only this rank's part, so measure on rank 0.
 
     Counting by class costs time only for messages with both an index and entropy-coded values,
-    whose index is decoded again. Norms cost a pass over the parameters before a round and one over
+    whose index is decoded again. Norms cost a loop over the parameters before a round and one over
     the residual after it, each about as long as copying d float32, and one vector of memory.
 
     Args:
@@ -145,7 +145,7 @@ def norm(vector: Tensor) -> float:
 def consensus_distance(models: Sequence[Tensor]) -> float:
     """Returns how far workers' models are apart: sqrt(mean ||x_i - x||^2) / ||x||, x their mean.
 
-    This takes two passes over all models, which must be in one process, as in a `LockStep`.
+    This takes two loops over all models, which must be in one process, as in a `LockStep`.
 
     Args:
         models: the flat parameters of each worker, (d,) float32.

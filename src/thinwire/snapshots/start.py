@@ -118,7 +118,7 @@ def _offered(run: RunState, files: RankFiles, checked: dict[str, str] | None) ->
         run: this rank's run.
         files: this rank's snapshot files.
         checked: by name, the job of each file that some rank has found intact. None in the first
-            pass, which leaves out other ranks' files if this rank has some of its own.
+            attempt, which leaves out other ranks' files if this rank has some of its own.
     """
     worker, seen = run.optimizer.worker, files.look()
     own = [file for file in seen if file == files.file(file.step)]

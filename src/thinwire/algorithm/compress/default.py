@@ -11,4 +11,4 @@ THINNING = 0.75
 SPARSE: Compressor = TopK(density=0.05, thinning=THINNING) >> TwoLevel()
 """The default of Qsparse-local-SGD. With a lower density language models fall behind DDP."""
 FOR_HUBS: Compressor = TopK(density=0.01, thinning=THINNING) >> Sign()
-"""The default of a hub, in both directions. A hub can apply many one-bit updates in one pass."""
+"""The default of a hub, in both directions. A hub can apply many one-bit updates in one loop."""

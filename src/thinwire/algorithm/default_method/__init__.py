@@ -7,7 +7,7 @@
     lookahead.py         where local steps begin
     matrices.py          which tensors are hidden matrices
     orthogonalize.py     orthogonalizes the updates of hidden matrices
-    update.py            the single pass over the elements, in batches of tensors
+    update.py            the single loop over the elements, in batches of tensors
     non_iid.py           detects non-IID data
     drift_correction.py  shifts the gradients if the data are non-IID
     sparse_momentum.py   the momentum of `SparseAdam`

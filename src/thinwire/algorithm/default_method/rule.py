@@ -9,7 +9,7 @@
     7  anchor    = anchor - mean of compress(update + residual)       algorithm/one_round.py
     8  damping and shift adapt to that move                           damping.py, non_iid.py
 
-`Method` computes only a few numbers for each tensor, on the host. One pass then applies them.
+`Method` computes only a few numbers for each tensor, on the host. One loop then applies them.
 """
 
 from __future__ import annotations

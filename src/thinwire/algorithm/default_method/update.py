@@ -1,10 +1,10 @@
-"""The single pass over a worker's elements, which applies the `Coefficients` of each tensor.
+"""The single loop over a worker's elements, which applies the `Coefficients` of each tensor.
 
     start       = anchor - lookahead residual    where the local steps began
     start - end = w start + learned              w: the fraction removed by decoupled weight decay
     update      = w start + step_size orthogonalize(learned)
 
-The result is called the *shaped* update. The pass reads no value on the host. Only the compressed
+The result is called the *shaped* update. The loop reads no value on the host. Only the compressed
 result reaches other workers, so nothing here has to be bit-identical between devices.
 """
 

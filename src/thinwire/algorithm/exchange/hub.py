@@ -214,7 +214,7 @@ class PerWorker(Value):
     The hub keeps a copy y of each worker's model. A reply sends C(x - y), where x is the hub's
     model, and that message is added to y. So a worker receives one message however long it was
     away, whereas with a `Stream` it receives every frame that it missed. This costs the hub d
-    floats per worker, and one pass over d elements per reply.
+    floats per worker, and one loop over d elements per reply.
 
     Args:
         compressor: compresses the replies, with error feedback.

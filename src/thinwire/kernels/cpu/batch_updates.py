@@ -1,6 +1,6 @@
 """A hub's work in Numba: many updates subtracted in turn, and the largest of what is left.
 
-The largest are selected among marked entries, without a pass over a vector that has changed little.
+The largest are selected among marked entries, without a loop over a vector that has changed little.
 If a group's limit is unknown, or too few entries reach it, the whole group is searched once. Then
 more entries are marked than are asked for, so that the next selections find enough of them.
 """

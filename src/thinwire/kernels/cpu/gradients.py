@@ -1,4 +1,4 @@
-"""The gradient codec in Numba: one pass over memory to encode, and one to apply.
+"""The gradient codec in Numba: one loop over memory to encode, and one to apply.
 
 A register holds a whole block, and a tile stays in the L1 cache while it is encoded. Tensors and
 bodies are passed as addresses, so one call serves any number of them.

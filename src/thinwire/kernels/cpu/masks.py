@@ -1,6 +1,6 @@
 """Exact selection in Numba where many entries are kept: a bit for each entry, and no index.
 
-After the threshold of each group is found, one pass sets the bits, and moves the kept values to the
+After the threshold of each group is found, one loop sets the bits, and moves the kept values to the
 front of the vector.
 """
 

@@ -1,6 +1,6 @@
 """Exact selection in Numba: the k largest of each group, or those with the k smallest words.
 
-A sampled lower bound, just below the k-th largest, leaves few candidates in one pass over the
+A sampled lower bound, just below the k-th largest, leaves few candidates in one loop over the
 vector; a radix select among those is exact. Where the sample misled (too few candidates, or too
 many), the group is selected by radix as a whole, which is slower, and exact, too. Random words are
 uniform, so their bound is known beforehand.
@@ -349,7 +349,7 @@ def _pending_candidates(
     upto = min(high, pending.starts[t + 1])
     block = scratch.view(np.uint32)
     if pending.kinds[t] == FLOAT32 and pending.residual.size and low + LINE <= upto:
-        # Computed and searched in one pass, so that memory is not idle during a search.
+        # Computed and searched in one loop, so that memory is not idle during a search.
         a, r = pending.anchor.ctypes.data, pending.residual.ctypes.data
         p = pending.addresses[t] - 4 * pending.starts[t]
         u, to, most = scratch.ctypes.data, np.uint64(m), np.uint64(index.size - CHECKED - LINE)

@@ -1,7 +1,7 @@
 """Finds the k-th largest of many keys exactly, in Numba, and the entries that reach it.
 
 Few keys are counted once for each bit of the answer. Of many, a sample gives two keys between which
-the answer most likely lies, and one pass collects the few keys between them. If the sample misled,
+the answer most likely lies, and one loop collects the few keys between them. If the sample misled,
 two histograms of all keys find it.
 """
 
@@ -84,7 +84,7 @@ def threshold(bits: Array, mask: Number, floor: Number, k: Number, histogram: Ar
 
 @kernel
 def _by_histogram(bits: Array, mask: Number, k: Number, histogram: Array) -> Number:
-    """Finds the same as `threshold`, for keys that do not fit in a cache: in two passes at most."""
+    """Finds the same as `threshold`, for keys that do not fit in a cache: in two loops at most."""
     prefix = np.uint32(0)
     shift = 32
     need = k

@@ -1,6 +1,6 @@
 """Fits two magnitudes per group by Lloyd's iteration, and looks codes up in codebooks, in Numba.
 
-A pass reads 64 elements at a time, one for each lane of the sums. Groups whose threshold has
+A loop reads 64 elements at a time, one for each lane of the sums. Groups whose threshold has
 converged are not read again.
 """
 
@@ -35,7 +35,7 @@ _ROUNDS = conventions.LLOYD_ROUNDS
 _STILL = conventions.LLOYD_STILL
 _MAGNITUDE = np.uint32(conventions.MAGNITUDE)
 _LOW, _HIGH, _ABOVE, _NONZERO = range(4)
-"""The fields of a slot, which holds one pass's results for a piece of a group: the sums of the
+"""The fields of a slot, which holds one loop's results for a piece of a group: the sums of the
 magnitudes up to t and above t, and the counts of the elements above t and of the nonzero ones."""
 
 

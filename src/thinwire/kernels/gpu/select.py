@@ -4,8 +4,8 @@ It selects from a vector, random words, or a pending update, which is computed a
 program can hold the longest group, it selects from a group in one step. If not, `sift` leaves few
 entries, and these are compared digit by digit.
 
-Four passes count the digits of 8 bits of all keys that begin as the threshold does; whole numbers
-are added, so no order matters. A fifth pass counts what each piece keeps, and after a prefix sum
+Four kernels count the digits of 8 bits of all keys that begin as the threshold does; whole numbers
+are added, so no order matters. A fifth kernel counts what each piece keeps, and after a prefix sum
 a sixth writes it, ascending. Ties go to the lower index because pieces know how many came before.
 """
 
@@ -397,10 +397,10 @@ def randk(
     return _select(given, starts, counts, None, SOURCE=RANDOM.value, RESIDUAL=False)[0]
 
 
-# Leaves few entries of a vector to compare, among which the largest are, in one pass over it.  A
+# Leaves few entries of a vector to compare, among which the largest are, in one loop over it.  A
 # sample of each group sets a limit that a few more entries reach than are kept; the largest are
 # among them. Very rarely too few entries reach the limit, or too many for the room that they have.
-# The device notices that, and compares all entries of such a group. So one pass over the vector is
+# The device notices that, and compares all entries of such a group. So one loop over the vector is
 # enough, the host does not wait, and the result is exact whatever the sample holds.
 
 VECTOR: tl.constexpr = tl.constexpr(0)
@@ -577,7 +577,7 @@ def sift(
     tensors: torch.Tensor | None,
     source: dict[str, Any],
 ) -> Sifted:
-    """Returns the entries left to compare of a vector, or of a pending update, after one pass.
+    """Returns the entries left to compare of a vector, or of a pending update, after one kernel.
 
     Args:
         given: the first arguments of `entries`.

@@ -3,7 +3,7 @@
 Many programs write by `p.data.copy_`, which torch does not count in a tensor's version. So a few
 entries of each tensor are copied after every step, in one operation and without a wait for the
 device, and again before the next if the program may have written. They are compared only when
-somebody asks. A write to a few other entries shows in the norm of the tensor, which takes a pass
+somebody asks. A write to a few other entries shows in the norm of the tensor, which takes a loop
 over the model.
 
 Some writes are part of training, as when a loop clips or decays its weights after each step. They
