@@ -36,8 +36,8 @@ class StateKeeper(ABC):
         earlier_steps: the number of steps that the run took before these rounds began.
         counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
-        is_fast_forwarding: whether the current step must have no effect, since the run has already taken
-            it and the script is only catching up.
+        is_fast_forwarding: whether the current step must have no effect, since the run has already
+            taken it and the script is only catching up.
         has_other_weights: whether the script's weights differed from the global model that has
             replaced them.
         has_closing_rounds: whether a round may run before it is due; see closing/.

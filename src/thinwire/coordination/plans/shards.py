@@ -1,8 +1,8 @@
 """Shards the batches of a sweep over a loader, so that all machines finish the sweep together.
 
-A sweep is read in groups of consecutive batches. Each machine takes its shard of each group, and the
-last group is padded. So every machine reads the source up to the same point, and the source needs
-no length.
+A sweep is read in groups of consecutive batches. Each machine takes its shard of each group, and
+the last group is padded. So every machine reads the source up to the same point, and the source
+needs no length.
 """
 
 from __future__ import annotations

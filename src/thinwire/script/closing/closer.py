@@ -150,7 +150,8 @@ class Closer:
         training_loops = [
             running for running in self._loops if running.loop not in self._search_loops
         ]
-        # Inside a hyperparameter search, a function with a single loop may train just one of several stages.
+        # Inside a hyperparameter search, a function with a single loop may train just one of
+        # several stages.
         is_whole = len(training_loops) > 1 or any(
             running.code in self._creating_code for running in training_loops
         )

@@ -19,7 +19,7 @@ Every process of a command imports the first four, so they import nothing heavy.
 Terms that these modules share:
 
     rank        one process of a machine; in round metadata, a machine's number
-    sweep       one iteration over a loader, from `iter(loader)` to its end, whether it trains or not
+    sweep       one iteration over a loader, from `iter(loader)` to its end; it need not train
     sharded     each machine trains on different batches, and takes whole steps on them
     split       all machines read the same batches, and each computes a *part* of every step
     cut         what a split step divides: the samples of a batch, or the micro-batches

@@ -124,7 +124,7 @@ class LoopAgreement:
         Args:
             farewells: the `Farewell` messages, by machine. Handled messages are removed.
             step: the number of this machine's step.
-            batches: the number of this machine's batches without `all_reduce` since its last exchange.
+            batches: the number of batches without `all_reduce` since the last exchange.
         """
         outcome = Outcome.TAKE
         for machine, farewell in sorted(_parse_farewells(farewells).items()):

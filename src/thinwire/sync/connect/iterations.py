@@ -123,7 +123,7 @@ class IterationState(Enum):
     RETURNED = auto()
     """The script had left the loop, and now asks it for the next item."""
     AFTER_LOOP = auto()
-    """The loop has ended. This iteration has no item, and takes a late `all_reduce` of the script."""
+    """The loop has ended. This iteration has no item, and takes the script's late `all_reduce`."""
 
 
 @dataclass
@@ -140,7 +140,7 @@ class Iteration:
         reduced: the optimizers for which `all_reduce` was called in this iteration.
         stepped: the optimizers that have completed a step in this iteration.
         uncleared: the optimizers that still had a reduced gradient when `split` was called.
-        undo: ends an iteration without effect, by restoring the script's objects; None in other iterations.
+        undo: ends an iteration without effect, by restoring the script's objects; otherwise None.
         until_reduced: holds this machine's own RNG state, and hooks that watch the forward pass.
     """
 
@@ -178,7 +178,7 @@ class Iterations:
         self._session = session
         self._loops = loops
         self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
-        # The newest iteration of any loop, by which a loop notices that another one has run inside it.
+        # The newest iteration of any loop, by which a loop notices that another has run inside it.
         self._latest_iteration: Iteration | None = None
         # Whether a loop is running. Only then may a signal have to wait for the end of a step.
         self._is_in_loop = False
@@ -330,7 +330,7 @@ class Iterations:
         self._loops.loop_ends()
 
     def end_left_loop(self) -> None:
-        """Ends the last iteration of a loop that the program has left, and delivers a held signal."""
+        """Ends the last iteration of a loop that was left, and delivers a held signal."""
         if self.current is not None:
             self._iteration_ends()
             self._is_in_loop = False

@@ -38,7 +38,7 @@ STARTS_OVER = (
     "Choose the data by the step's number, or use run.batches()"
 )
 MAX_REPLAYS = 64
-"""A loop that accumulates needs several iterations to reach `all_reduce`, and to assign its results."""
+"""A loop that accumulates needs several iterations to reach `all_reduce` and assign its results."""
 MAX_LOOPS_AFTER_END = 100_000
 _END = object()
 
@@ -48,9 +48,9 @@ class Item(NamedTuple):
 
     Args:
         value: the step's number, or the whole batch.
-        is_replay: whether the iteration must have no effect. A program that resumes after the last step
-            of a loop makes such iterations until one calls `all_reduce`, since the code after the loop
-            may read its variables.
+        is_replay: whether the iteration must have no effect. A program that resumes after the last
+            step of a loop makes such iterations until one calls `all_reduce`, since the code after
+            the loop may read its variables.
     """
 
     value: Any

@@ -472,9 +472,9 @@ class Run:
     ) -> dict[str, float]:
         """Reduces the gradients for `all_reduce`, and returns the metrics of the whole step.
 
-        If the iteration is a replay, or its batch is left out, the gradients are zeroed, and the rest of
-        the iteration has no effect. A replay then returns the stored metrics of the last step, and a
-        batch that is left out returns zeros.
+        If the iteration is a replay, or its batch is left out, the gradients are zeroed, and the
+        rest of the iteration has no effect. A replay then returns the stored metrics of the last
+        step, and a batch that is left out returns zeros.
         """
         assert step.share is not None
         values: dict[str, float] | None = local_metrics.means | local_metrics.sums

@@ -174,7 +174,7 @@ class MachineData:
         completed_epochs: the number of training sweeps that have run to their end.
         sharded_loaders: the newest role of each sharded or split loader, by its source line.
         latest_training_sweep: a weak reference to the sweep that yielded the last training batch.
-        drawing_sweep: a weak reference to the open sweep whose source may draw from the script's RNG.
+        drawing_sweep: a weak reference to the open sweep whose source may use the script's RNG.
         last_sweeps: for each loader's role, a weak reference to its most recent sweep.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.

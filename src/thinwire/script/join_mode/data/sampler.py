@@ -29,9 +29,9 @@ class BatchInfo(NamedTuple):
 class ShardingSampler(Iterator[Any]):
     """A batch sampler for one sweep, which may or may not turn out to feed training.
 
-    A training sweep gets this machine's shard, and any other sweep gets all batches. Until `confirm`
-    is called, a sweep that is expected to train gets the shard first and the other batches after it.
-    Any other sweep gets all batches in their original order.
+    A training sweep gets this machine's shard, and any other sweep gets all batches. Until
+    `confirm` is called, a sweep that is expected to train gets the shard first and the other
+    batches after it. Any other sweep gets all batches in their original order.
 
     A loader's workers prefetch batches ahead of the script. So the sampler is asked twice for each
     batch: `next` when it is to be loaded, and `delivers_next` when it arrives.
@@ -41,8 +41,8 @@ class ShardingSampler(Iterator[Any]):
         shard_at: returns the shard that applies at a batch index. It may wait for other machines.
         drop_last: the loader's setting.
         expected: whether the sweep is expected to train.
-        max_deferred: how many batches of other shards to buffer. Beyond that, the sweep is no longer
-            expected to train.
+        max_deferred: how many batches of other shards to buffer. Beyond that, the sweep is no
+            longer expected to train.
 
     Attributes:
         trains: whether `confirm` was called.

@@ -161,7 +161,7 @@ class LoaderSweep(Iterator[Any]):
         self._sampler = self._new_sampler(self._is_expected)
 
     def _new_sampler(self, expected: bool) -> ShardingSampler:
-        # A bound method would make the sampler keep this sweep alive, but `__del__` detects its end.
+        # A bound method in the sampler would keep this sweep alive, but `__del__` detects its end.
         shard_at = functools.partial(_shard_at, self._data, self.role, self.epoch, self._rotation)
         # A stream's deferred batches hold data and not just indices, so their number is limited.
         max_deferred = MAX_BATCHES_WITHOUT_STEP if self.role.is_stream else math.inf
@@ -231,7 +231,7 @@ class LoaderSweep(Iterator[Any]):
         self._has_started = True
         reader = self._reader
         role = self.role
-        # A stateful loader starts its sweep when it is asked for its state, perhaps before the loop.
+        # A stateful loader starts its sweep when asked for its state, perhaps before the loop.
         is_likely = self._is_stateful and role is self._data.roles.likeliest_training_loader()
         if self._is_expected or is_likely:
             self._choose_cut()
@@ -305,7 +305,7 @@ class LoaderSweep(Iterator[Any]):
         return not self._activity.is_evaluating and (has_trained or not self.role.is_stream)
 
     def _shard_or_rotate(self, confirm: bool) -> None:
-        """Confirms the sharding if asked to. An unsharded sweep gets a per-machine order instead."""
+        """Confirms the sharding if asked. An unsharded sweep gets a per-machine order instead."""
         if self.is_sharded and confirm and not self._sampler.trains:
             self._sampler.confirm()
         elif not (self.is_sharded or self._is_rotated or self.role.is_stream):
@@ -733,7 +733,7 @@ class LoaderSweep(Iterator[Any]):
         return self.epoch, self._skips + self._fetches
 
     def batches_of_fastest(self) -> int:
-        """Returns how many batches the fastest machine has had. Call it once the sweep has ended."""
+        """Returns how many batches the fastest machine has had. Call it after the sweep's end."""
         shards = self._data.shards_in_epoch(self.role, self.epoch)
         lengths = shard_lengths(shards, self._sampler.batches_read, self._drop_last)
         return sum(n * max(shard.steps) // shard.steps[shard.machine] for shard, n in lengths)

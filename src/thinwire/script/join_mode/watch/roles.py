@@ -70,19 +70,19 @@ class LoaderRole:
         prefetches_last_batch: whether it is exhausted before the script gets its last batch, as
             Accelerate's loaders are.
         stays_unsharded: whether it trains unsharded, because the script has seen its full length.
-        last_eval_sweep: if its last sweep did not train, the step count at the end of that sweep, and
-            the callers of the function that read it.
+        last_eval_sweep: if its last sweep did not train, the step count at the end of that sweep,
+            and the callers of the function that read it.
         training_functions: the script's functions that were on the stack when it fed training.
         sweep_trained: for each call stack that has read it, whether that sweep trained.
         length_is_sharded: for each call stack that has asked for its length, whether to shard that
             length. This is learned from the sweep that followed.
         unverified_lengths: the lengths that no sweep has followed yet. For each call stack, whether
             the length was sharded, and the step count at that time.
-        single_batch_sweep: if its last sweep has yielded one batch only, as in `next(iter(loader))`,
+        single_batch_sweep: if its last sweep has yielded one batch, as in `next(iter(loader))`,
             the call stack of that sweep and the event counts at that batch.
         sharded_length: the last sharded length that it has reported; 0 if there is none.
-        told_length: the last sharded length, if the script may rely on it and no sweep has confirmed
-            it yet; otherwise 0.
+        told_length: the last sharded length, if the script may rely on it and no sweep has
+            confirmed it yet; otherwise 0.
         has_own_length: whether its class computes its length itself, without torch's `__len__`.
         group_size: how many samples of a batch belong together, as the answers to a prompt do.
         is_split: whether all machines read all its batches, and split each step; None if undecided.
@@ -311,7 +311,7 @@ class LoaderRoles:
         )
 
     def check_length(self, role: LoaderRole, batches: int) -> None:
-        """Warns if the batch count of a complete training sweep differs from the reported length."""
+        """Warns if the batch count of a whole training sweep differs from the reported length."""
         reported_length = role.told_length
         role.told_length = 0  # A sampler may have another length in the next epoch.
         if reported_length not in (0, batches):
