@@ -11,6 +11,7 @@
     system.py       the clock and the threads, which the simulator replaces
     store.py        stores of named objects: folders, and object stores
     encryption.py   key files, and authenticated encryption
+    upgrades.py     converts data that earlier releases have stored
 
 The other modules are small helpers for files, memory, units and text.
 """

@@ -17,6 +17,7 @@ from thinwire.algorithm.exchange.consensus import mismatch, without_memory
 from thinwire.algorithm.exchange.hub import Exact, Hub, Stream, largest
 from thinwire.algorithm.outer import OuterState
 from thinwire.base import host
+from thinwire.base.upgrades import upgrade_hub_head
 from thinwire.errors import ConfigError
 from thinwire.hub.journal import Joined, Left, Record
 from thinwire.hub.protocol import RejectCode, Rejected
@@ -281,6 +282,7 @@ def decode(content: bytes, memory: int) -> HubState:
         memory: the size limit of the ring in bytes.
     """
     head, at = _head(content)
+    head = upgrade_hub_head(head)
     view, tensors = memoryview(content), {}
     for name, dtype, n in head["tensors"]:
         size = n * DTYPES[dtype].itemsize
@@ -291,10 +293,8 @@ def decode(content: bytes, memory: int) -> HubState:
     for stamp, length in zip(head["ring"]["stamps"], head["ring"]["lengths"], strict=True):
         ring.push(stamp, bytes(view[at : at + length]))
         at += length
-    # Snapshots of older hubs only count each member's own rounds.
-    own = [(member["number"], member["sequence"]) for member in head["members"].values()]
-    reached = dict(head.get("reached", own))
-    known = head.get("statistics", {"layout": [], "counts": []})
+    reached = dict(head["reached"])
+    known = head["statistics"]
     counts = dict(known["counts"])
     layers = {number: tensors[f"layer/{number}"] for number in counts}
     return HubState(

@@ -109,11 +109,14 @@ class Assignment(NamedTuple):
         return stored_plans(self.plans[-KEPT_PLANS:]), list(self[1:])
 
     def with_stored(self, plans: Sequence[Any] | None, rest: Sequence[Any] | None) -> Assignment:
-        """Restores an assignment from the values of `to_json`; `self` if they have no plan."""
+        """Restores an assignment from the values of `to_json`; `self` if they have no plan.
+
+        `rest` is None if the caller needs only the plans, or if nothing else was stored with them.
+        """
         later = plans_in(plans, self.newest)
         if not later:
             return self
-        if rest is None:  # An earlier release stored only the plans.
+        if rest is None:
             return Assignment.of(later)
         awaited, slow_rounds, (streak, is_balanced, speeds, speedup) = rest
         balance = Balance(ImbalanceStreak(*streak), is_balanced, tuple(speeds), speedup)

@@ -158,7 +158,7 @@ def read_metadata(frame: bytes, run: int, round: int, rank: int) -> RoundMetadat
     """
     _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
     try:
-        # Other releases send keys that this one does not need.
+        # Rounds that an earlier release has stored have keys that this one does not need.
         stored = dict(json.loads(bytes(body)).items())
         return RoundMetadata(*(_part_of(stored, default) for default in RoundMetadata()))
     except (ValueError, TypeError, AttributeError) as error:

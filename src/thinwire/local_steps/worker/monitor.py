@@ -32,6 +32,7 @@ from thinwire.algorithm.serialization.frame import BUFFER_PART, HEADER, Address,
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
+from thinwire.base.upgrades import upgrade_monitor_history, upgrade_monitor_state
 from thinwire.local_steps.worker.settings import Settings
 from thinwire.local_steps.worker.site import Site, all_in_site
 from thinwire.transport.ranks.base import CommCoroutine, at_site
@@ -39,7 +40,7 @@ from thinwire.transport.ranks.base import CommCoroutine, at_site
 MONITOR = "monitor"
 """The key of the monitor's state in a `state_dict`, and in the message for a returning worker."""
 ALWAYS_BOOSTS = "always_boosts"
-"""The key of `State.always_boosts`. Releases that always boosted did not write this key."""
+"""The key of `State.always_boosts`."""
 AGAIN = 20
 """The number of rounds until the second divergence warning. The interval then doubles each time."""
 MOST_SENT = 2048
@@ -267,11 +268,11 @@ class Monitor:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Restores the monitor from a worker's state; resets it if no entry fits these tensors."""
-        state = saved.get(MONITOR, {})
+        state = upgrade_monitor_state(saved.get(MONITOR, {}))
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
         self._take_data(state)
-        self._always_boosts = state.get(ALWAYS_BOOSTS, bool(state))
+        self._always_boosts = state[ALWAYS_BOOSTS]
         start, trend, damping = (
             _arrays(state.get(part, {})) for part in ("start", "trend", "brake")
         )
@@ -318,11 +319,11 @@ class Monitor:
         self, received: Mapping[str, Any], anchor: Tensor, site: Site, at: Address
     ) -> CommCoroutine[None]:
         """Continues from another worker's anchor and the result of that worker's `to_json`."""
-        told = received.get(MONITOR, {})
+        told = upgrade_monitor_history(received.get(MONITOR, {}))
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
         self._take_data(told)
-        self._always_boosts = told.get(ALWAYS_BOOSTS, True)
+        self._always_boosts = told[ALWAYS_BOOSTS]
         if "factors" in told:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))

@@ -28,6 +28,7 @@ from thinwire.base import tensor_file
 from thinwire.base.files import durable_file
 from thinwire.base.private_apis.lightning import asked_for_last
 from thinwire.base.store import equal_parts
+from thinwire.base.upgrades import upgrade_lightning_states
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.local_steps.optimizer import LocalSGD
@@ -98,8 +99,7 @@ def resume(checkpoint: str, rank: int, rounds: Sequence[LocalSGD], global_step: 
             f"{len(rounds)}. {WAY_OUT}"
         )
     loaded = []
-    # Older versions also saved the states of earlier fits; those of the last fit come last.
-    for each, state in zip(rounds, states[-len(rounds) :], strict=True):
+    for each, state in zip(rounds, upgrade_lightning_states(states, len(rounds)), strict=True):
         # Files that older versions wrote hold no step.
         step = global_step if state is None else state.pop(SAVED_AT, global_step)
         # For example after a crash between writing the two files.

@@ -20,6 +20,7 @@ from torch.utils.data import (
 )
 
 from thinwire.base.private_apis.torch import cloned
+from thinwire.base.upgrades import upgrade_sampler_seeds
 from thinwire.script.join_mode.watch.content import digest_of
 from thinwire.script.join_mode.watch.generators import (
     HOST_RNGS,
@@ -119,9 +120,7 @@ class SourceReader:
         """Starts a sampler in the same way as the call of `start` that gave this state."""
         source_state, iterator_state = deepcopy(start_state["states"])
         self.start_state = start_state
-        seeds = start_state["seed"]
-        if isinstance(seeds, int):  # An earlier release saved one seed for all RNGs.
-            seeds = [seeds] * len(HOST_RNGS)
+        seeds = upgrade_sampler_seeds(start_state["seed"], len(HOST_RNGS))
         first = states_in(start_state["rng"]) if "rng" in start_state else None
         self.rng_state = IsolatedRNGState(seeds, first) if seeds else None
         with self.rng_context():
