@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from tests.integration.netlab.netlab_hosts import needs_relay
+from thinwire.algorithm.exchange import consensus
 from thinwire.cli import line, meeting, probes
 from thinwire.cli.line import Machine, too_large
 from thinwire.cli.line_report import command, loss, notes
@@ -22,6 +23,7 @@ from thinwire.errors import ThinwireError, TransportError
 
 FINDINGS = """
 import json, sys
+from thinwire.algorithm.exchange import consensus
 from thinwire.cli import line, meeting
 
 number, address, meeting.DEAD_LINK_SECONDS = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
@@ -171,3 +173,29 @@ def test_an_interface_is_not_named_for_gloo_if_it_would_take_another_address() -
     own = asdict(machine("a", "fd77::1", shadowed_by="192.168.1.10"))
     assert "GLOO" not in command({"machines": [own, own]}, 0, "fd77::1", 29500)
     assert "make a resolve to fd77::1 in /etc/hosts" in " ".join(notes(own))
+
+
+@pytest.mark.parametrize(
+    ("version", "compatibility", "reason"),
+    [
+        ("0.3.0", 2, None),
+        ("0.3.0.dev20270103+gac762224", 2, None),
+        ("0.3.0.dev20270103+gac762224", 3, "frames or arithmetic differ"),
+        ("0.3.1", 2, "another release"),
+        ("0.4.0.dev20270201+g0e2aaad1", 2, "another release"),
+    ],
+)
+def test_the_doctor_refuses_the_versions_that_a_run_refuses(
+    version: str, compatibility: int, reason: str | None
+) -> None:
+    first = Machine("a", "10.0.0.1", "eth0", "10.0.0.1", 1, "key", "0.3.0", 2, None)
+    other = replace(first, name="b", thinwire=version, compatibility=compatibility)
+    hellos = [
+        {"release": each.thinwire, "thinwire": f"compatibility {each.compatibility}"}
+        for each in (first, other)
+    ]
+    found = line.other_version([first, first, other])
+    assert (found is None) == (consensus.other_version(*hellos) is None) == (reason is None)
+    if found is not None:
+        assert found.startswith(f"a has thinwire 0.3.0, and b has {version}, ")
+        assert f"{reason}: install the same version" in found

@@ -22,7 +22,7 @@ from thinwire.cli.interfaces import (
     resolved_soon,
 )
 from thinwire.cli.probes import Listener, Target, failure_to_reach, measured, packet_sizes, reason
-from thinwire.version import COMPATIBILITY, __version__
+from thinwire.version import COMPATIBILITY, __version__, release_of
 
 T = TypeVar("T")
 AllGather = Callable[[str, Any], list[Any]]
@@ -232,13 +232,20 @@ def unreached(machines: Sequence[Machine], failures: Sequence[Sequence[str | Non
 
 
 def other_version(machines: Sequence[Machine]) -> str | None:
-    """Returns which two machines have versions of thinwire that cannot train together, or None."""
+    """Returns which two machines have versions of thinwire that cannot train together, or None.
+
+    A run refuses a machine by the same rule: its release or its `COMPATIBILITY` differs.
+    """
     first = machines[0]
     for other in machines[1:]:
-        if other.compatibility != first.compatibility:
-            return (
-                f"{first.name} has thinwire {first.thinwire}, and {other.name} has "
-                f"{other.thinwire}, whose frames or arithmetic differ: install the same version on "
-                "both"
-            )
+        if release_of(other.thinwire) != release_of(first.thinwire):
+            difference = "which is another release"
+        elif other.compatibility != first.compatibility:
+            difference = "whose frames or arithmetic differ"
+        else:
+            continue
+        return (
+            f"{first.name} has thinwire {first.thinwire}, and {other.name} has "
+            f"{other.thinwire}, {difference}: install the same version on both"
+        )
     return None

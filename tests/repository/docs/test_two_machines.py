@@ -328,8 +328,8 @@ def test_a_firewall_on_both_is_no_one_way_street() -> None:
 
 
 def test_versions_are_a_problem_only_if_they_cannot_train_together() -> None:
-    assert other_version([machine("a"), machine("b", "1.1")]) is None
-    found = other_version([machine("a"), machine("b", "1.1", compatibility=3)])
+    assert other_version([machine("a"), machine("b", "1.0.dev20270103+gac762224")]) is None
+    found = other_version([machine("a"), machine("b", "1.1")])
     assert found is not None
     assert "a has thinwire 1.0, and b has 1.1" in found
 
