@@ -25,6 +25,12 @@ def test_a_monitor_without_the_key_always_boosts() -> None:
     assert upgrade_monitor_state(current) == upgrade_monitor_history(current) == current
 
 
+def test_data_that_differ_by_an_unknown_amount_differ_strongly() -> None:
+    for upgrade in (upgrade_monitor_state, upgrade_monitor_history):
+        assert upgrade({"data_differs": True})["skew"] == "strong"
+        assert upgrade({"data_differs": True, "skew": "mild"})["skew"] == "mild"
+
+
 def test_an_old_hub_has_reached_its_members_own_rounds() -> None:
     old = {"members": {"a": {"number": 0, "sequence": 7}}}
     assert upgrade_hub_head(old)["reached"] == [(0, 7)]

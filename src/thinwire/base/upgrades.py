@@ -1,8 +1,8 @@
 """Converts data that earlier releases have stored into the shape that this release stores.
 
 A reader calls one `upgrade_...` function on what it has loaded, and then handles only the current
-shape. Each function is pure, and leaves current data as it is. This module imports nothing of
-thinwire, so any layer may use it. It spells out the keys, since stored keys never change.
+shape. Each function is pure, and keeps the meaning of current data. This module imports nothing
+of thinwire, so any layer may use it. It spells out the keys, since stored keys never change.
 
 A field that a release has merely added needs no function: its reader gives it a default.
 docs/reference/formats.md lists all formats. These modules read whole old formats:
@@ -43,7 +43,7 @@ def upgrade_monitor_state(state: Mapping[str, Any]) -> dict[str, Any]:
     The releases that wrote such an entry boosted the outer step size in every run. An empty entry
     says nothing about its release, since the monitor may have had no state yet.
     """
-    return {"always_boosts": bool(state), **state}
+    return _with_skew({"always_boosts": bool(state), **state})
 
 
 def upgrade_monitor_history(history: Mapping[str, Any]) -> dict[str, Any]:
@@ -51,14 +51,19 @@ def upgrade_monitor_history(history: Mapping[str, Any]) -> dict[str, Any]:
 
     This release always writes that key, so even an empty entry is of a release that always boosted.
     """
-    return {"always_boosts": True, **history}
+    return _with_skew({"always_boosts": True, **history})
+
+
+def _with_skew(monitor: dict[str, Any]) -> dict[str, Any]:
+    """Reads a "monitor" entry that says that the workers' data differ, but not by how much."""
+    return {"skew": "strong", **monitor} if monitor.get("data_differs") else monitor
 
 
 def upgrade_hub_head(head: Mapping[str, Any]) -> dict[str, Any]:
     """Reads the JSON head of a hub's snapshot that lacks "reached" or "statistics".
 
     Without "reached", a snapshot counts only each member's own rounds. Format 1 has no running
-    statistics.
+    statistics, and later formats omit the key if the model has none.
     """
     own_rounds = [(member["number"], member["sequence"]) for member in head["members"].values()]
     return {"reached": own_rounds, "statistics": {"layout": [], "counts": []}, **head}

@@ -111,8 +111,7 @@ class Monitor:
         return {"comparison": self.comparison.to_json()} if began else {}
 
     def _take_data(self, saved: Mapping[str, Any]) -> None:
-        # A stored state may say only that the data differ.
-        self.skew = Skew(saved.get("skew", "strong")) if saved.get("data_differs") else Skew.NONE
+        self.skew = Skew(saved["skew"]) if saved.get("data_differs") else Skew.NONE
         self.comparison = Comparison.from_json(saved.get("comparison"))
 
     def _names(self) -> Iterator[str]:
