@@ -1,6 +1,8 @@
 """Distinguishes a hung script from a script that is evaluating, saving or waiting.
 
-This module uses neither a clock nor a store.
+A hung script keeps its process alive, so its launcher must notice that it makes no progress.
+supervisor.py gives a `HangWatch` the script's status and the time. This module itself uses neither
+a clock nor a store.
 """
 
 from __future__ import annotations

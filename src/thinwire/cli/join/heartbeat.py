@@ -1,4 +1,9 @@
-"""The heartbeat that a machine's launcher writes, and conclusions drawn from all heartbeats."""
+"""The heartbeat that a machine's launcher writes, and conclusions drawn from all heartbeats.
+
+A *heartbeat* is the status that a launcher publishes for its machine in the run's store;
+registry.py writes and reads it. From all heartbeats, launchers and `thinwire status` find out
+whether the run has finished, and which machines have an unusual loss.
+"""
 
 from __future__ import annotations
 

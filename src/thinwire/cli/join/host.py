@@ -1,4 +1,8 @@
-"""The launcher's interfaces to the operating system. The simulator implements them, too."""
+"""The launcher's interfaces to the operating system. The simulator implements them, too.
+
+The modules that make the launcher's decisions, such as launcher.py, start commands and open ports
+only through these interfaces. So tests can run them without real processes or sockets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Derives speed, loss and waiting time from a script's counters, and keeps a bounded history."""
+"""Derives speed, loss and waiting time from a script's counters, and keeps a bounded history.
+
+supervisor.py gives these classes the status that the script reports to its launcher. It publishes
+their results in the machine's heartbeat and history, for `thinwire status` and `thinwire report`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The channel from this process to its machine's launcher."""
+"""The channel from this process to its machine's launcher.
+
+The *launcher* is the `thinwire run` process that has started the script, and that sends the
+machine's heartbeats. The *channel* is a private folder in which the two leave messages for each
+other; see coordination/machine/channel.py.
+"""
 
 from __future__ import annotations
 

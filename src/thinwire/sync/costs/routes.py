@@ -1,4 +1,9 @@
-"""Chooses which members sum the gradient's shards, given which pairs can connect directly."""
+"""Chooses which members sum the gradient's shards, given which pairs can connect directly.
+
+A gradient is divided into *shards*, and one member of the group, the shard's *owner*, sums each.
+Two members without a direct connection send through the listener, which loads its link. So it can
+be faster if a member that is hard to reach owns no shard.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""How far an optimizer moves each weight, over all later steps, for one unit of gradient."""
+"""How far an optimizer moves each weight, over all later steps, for one unit of gradient.
+
+probe.py needs this factor, the *gain*, to convert a gradient that compression has not sent yet into
+a change of the weights.
+"""
 
 from __future__ import annotations
 

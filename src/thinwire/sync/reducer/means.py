@@ -1,4 +1,9 @@
-"""Keeps the `GradientMean` of each optimizer from step to step."""
+"""Keeps the `GradientMean` of each optimizer from step to step.
+
+A `GradientMean` averages some tensors' gradients over the machines, and holds what compression has
+not sent yet; see mean.py. That remainder is added to the next gradient, so it must outlive its
+step.
+"""
 
 from __future__ import annotations
 

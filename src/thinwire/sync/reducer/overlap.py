@@ -1,4 +1,9 @@
-"""Sends each bucket as soon as a step's last backward pass has its gradients."""
+"""Sends each bucket as soon as a step's last backward pass has its gradients.
+
+A *bucket* is a group of tensors whose gradients are sent together, as in DDP. Sending it early lets
+the transfer overlap the rest of the backward pass. `Manager` tells a `BackwardOverlap` when such a
+pass begins and ends.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Averages the running statistics of normalization layers, which travel in the frames."""
+"""Averages the running statistics of normalization layers, which travel in the frames.
+
+Statistics such as BatchNorm's have no gradient, so each machine would otherwise keep its own. The
+stepper puts them into its *frame*, which is all that a machine sends beside its gradient.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Counts the steps at each width and what compression has cost, and logs changes of the width."""
+"""Counts the steps at each width and what compression has cost, and logs changes of the width.
+
+A *width* is the number of bits that each gradient element may take on the link. summary.py uses a
+`WidthLog` for its messages to the user.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The batch sampler that gives a sweep this machine's shard, once the sweep is seen to train."""
+"""The batch sampler that gives a sweep this machine's shard, once the sweep is seen to train.
+
+A *sweep* is one iteration over a loader, and a *shard* is the batches of it that one machine trains
+on. sweeps.py creates a `ShardingSampler` for each sweep, and tells it when the script has trained
+on a batch.
+"""
 
 from __future__ import annotations
 

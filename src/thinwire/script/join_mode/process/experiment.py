@@ -1,4 +1,9 @@
-"""Waits at the script's first step while a launcher decides whether this is a new experiment."""
+"""Waits at the script's first step while a launcher decides whether this is a new experiment.
+
+If the user has changed the command, it may either continue the stored run or begin a new one, which
+is called a new *experiment*. That depends on whether the script has loaded a checkpoint, which is
+known only at its first step. cli/join/experiment.py is the launcher's side.
+"""
 
 from __future__ import annotations
 

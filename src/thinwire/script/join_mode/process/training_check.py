@@ -1,4 +1,9 @@
-"""Checks that this process runs the same training as the run, before its first step counts."""
+"""Checks that this process runs the same training as the run, before its first step counts.
+
+A machine with another script, model or dataset would spoil the other machines' training. So
+optimizers/registry.py calls a `TrainingCheck` for each optimizer, which raises an error on such a
+machine. recipe.py defines what is compared.
+"""
 
 from __future__ import annotations
 

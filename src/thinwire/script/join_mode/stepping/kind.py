@@ -1,4 +1,8 @@
-"""The interface of the two kinds of steps."""
+"""The interface that local steps and synchronous steps both implement.
+
+world.py reports the script's events, such as a backward pass, through this interface. local.py and
+synchronous.py implement it.
+"""
 
 from __future__ import annotations
 

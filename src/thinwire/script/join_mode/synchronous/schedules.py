@@ -1,4 +1,9 @@
-"""Undoes the schedulers' updates after a step that the other machines have not taken."""
+"""Undoes the schedulers' updates after a step that the other machines have not taken.
+
+If the script skips a batch on one machine, all machines drop that batch; see drops.py, which uses
+this module. A script that has not skipped it still steps its schedulers, so its learning rates
+would otherwise differ from those of the other machines.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """The hooks by which one optimizer takes synchronous steps.
 
-An *idle* step is one that the run has already taken. The script runs through it with a learning
-rate of zero, in order to catch up.
+stepping/synchronous.py creates a `SynchronousSteps` for each such optimizer. It has session.py
+average the gradients over the machines before the optimizer uses them.
+
+A script that is behind the run *fast-forwards*: it runs the steps that the run has already taken,
+with a learning rate of zero. The code calls these steps *idle*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads the batch sampler or the stream of one sweep, in the same order on all machines."""
+"""Reads the batch sampler or the stream of one sweep, in the same order on all machines.
+
+A *sweep* is one iteration over a loader. Machines can divide its batches only if they all draw the
+same ones, so data/sweeps.py reads them through a `SourceReader`. A *stream* is an
+`IterableDataset`.
+"""
 
 from __future__ import annotations
 
