@@ -141,11 +141,10 @@ class Stream:
         return bytes(self._read(self._read_length(MAX_MESSAGE)))
 
     def _read_length(self, limit: int) -> int:
-        length: int
         length, complement = _LENGTH.unpack(self._read(_LENGTH.size))
         if length != ~complement or not 0 <= length <= limit:
             raise ConnectionError(f"a record's length is damaged, or exceeds {limit:,} bytes")
-        return length
+        return int(length)
 
     def _write(self, data: memoryview) -> None:
         while data:

@@ -31,17 +31,15 @@ class WholeSizes(NamedTuple):
 
 def may_divide_by(sizes: WholeSizes) -> bool:
     """Returns False only if no file of the script's running functions divides by a whole size."""
-    if not all(sizes):
+    frames = [f for f in frames_outside(TRAINERS) if package_of(f) not in sys.stdlib_module_names]
+    sources = ["".join(linecache.getlines(frame.f_code.co_filename)) for frame in frames]
+    has_source_of_loop = any(sources[:1])
+    if not (all(sizes) and has_source_of_loop):
         return True
-    for frame in frames_outside(TRAINERS):
-        if package_of(frame) in sys.stdlib_module_names:
-            continue
-        source = "".join(linecache.getlines(frame.f_code.co_filename))
-        if not source:
-            return True
-        if _Divisions(parse_nodes(source), names_of(frame), sizes).has_whole_divisor():
-            return True
-    return False
+    return any(
+        _Divisions(parse_nodes(source), names_of(frame), sizes).has_whole_divisor()
+        for frame, source in zip(frames, sources, strict=True)
+    )
 
 
 class _Divisions:
