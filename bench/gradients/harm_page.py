@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import cycle
 from pathlib import Path
 from statistics import fmean, geometric_mean
 
@@ -35,7 +36,8 @@ the run would log."""
 ESTIMATES = """\
 Each point is one job at one fixed width, without the guard, for two workers and one seed. Both axes
 end at 0.01% and at 100%, so a point on the lower edge has lost nothing. One seed's loss varies by
-chance, by a percent or two in most jobs, and by far more in those with a large spread above."""
+chance, by a percent or two in most jobs, and by far more in those with a large spread above.
+Most points lie above the line: the estimate ranks the widths, but understates their cost."""
 PICTURE = f"![The true cost of each job and width against its estimate]({NAME}.png)"
 LOWEST, HIGHEST = 1e-4, 1.0
 
@@ -93,7 +95,7 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     axes = figure.subplots()
     axes.plot([LOWEST, HIGHEST], [LOWEST, HIGHEST], color="0.6", linewidth=1, label="equal")
     fixed = [row for row in rows if row["bits"] not in (EXACT, GUARDED) and "estimated" in row]
-    for bits, marker in zip(sorted({row["bits"] for row in fixed})[::-1], "os^v", strict=False):
+    for bits, marker in zip(sorted({row["bits"] for row in fixed})[::-1], cycle("os^vD"), strict=False):
         costs = [(row["estimated"], _ratio(row, rows) - 1) for row in find(fixed, bits=bits)]
         points = [[min(HIGHEST, max(LOWEST, cost)) for cost in pair] for pair in costs]
         axes.scatter(*zip(*points, strict=True), marker=marker, alpha=0.8, label=format_width(bits))
@@ -102,5 +104,5 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     for axis in axes.xaxis, axes.yaxis:
         axis.set_major_formatter(FuncFormatter(lambda share, _: f"{100 * share:g}%"))
     axes.grid(True, alpha=0.3)
-    figure.legend(loc="outside upper center", ncols=5, frameon=False)
+    figure.legend(loc="outside upper center", ncols=6, frameon=False, columnspacing=0.8)
     figure.savefig(file, dpi=130)

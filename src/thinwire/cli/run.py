@@ -128,7 +128,7 @@ def run(
         typer.Option(
             metavar="gradients|updates",
             help="Exchange gradients in every step (synchronous steps), or updates every few "
-            "steps (local steps). By default, the run measures the link and chooses.",
+            "steps (local steps). By default, the run chooses by the link and the job.",
             rich_help_panel=TRAINING,
         ),
     ] = None,

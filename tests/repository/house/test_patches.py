@@ -30,7 +30,8 @@ NO_PATCHES = {
     "base.platforms.keeper:wait", "base.platforms.posix:exit_like", "base.platforms.posix_tree:run",
     "base.platforms.posix_tree:_wait_until_readable", "base.platforms.windows:lock",
     "base.platforms.windows_tree:run", "base.platforms.linux:limit_retransmissions",
-    "transport.listener.stream:prepare",
+    "transport.listener.stream:prepare", "transport.listener.login:_context",
+    "transport.listener.login:_credentials",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 
