@@ -1,5 +1,7 @@
 """Runs on a host: updates its copy of the working folder, and runs one thinwire command there.
 
+A *host* is a machine of `--hosts`. remote.py starts this agent there through `ssh`, and talks to it
+over stdin and stdout; messages.py has the order of the messages.
 The command ends when the connection does, so that no process is left behind.
 """
 
@@ -118,6 +120,11 @@ def _run(program: Path, start: Start, requests: IO[bytes]) -> int:
 
 
 def _follow(requests: IO[bytes], command: subprocess.Popen[bytes]) -> None:
+    """Ends the command when told to, or when the connection ends.
+
+    `Stop` interrupts it, and a second `Stop` or the connection's end then kills it at once. Without
+    a `Stop`, the connection's end interrupts it, and kills it after `KILL_TIMEOUT`.
+    """
     is_interrupted = isinstance(read_message(requests), Stop)
     if is_interrupted:
         command.send_signal(signal.SIGINT)

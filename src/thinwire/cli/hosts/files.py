@@ -1,4 +1,7 @@
-"""Chooses the files, paths and variables that a host needs in order to run a command."""
+"""Chooses the files, paths and variables that a machine of `--hosts` needs to run a command.
+
+Such a *host* gets a copy of the working folder, without what .gitignore excludes.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class Workspace(NamedTuple):
 
     Args:
         command: the command, without the path of this machine's Python environment.
-        files: the stamp of each file to send, by its path in the working folder.
+        files: the size and time of each file to send, by its path in the working folder.
         paths: the paths that the command names, and that are not sent.
         variables: the environment variables that the sent sources read.
     """
@@ -67,7 +70,7 @@ def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspac
     """Returns the `Workspace` of a command; `included` has the values of `--send`.
 
     Raises:
-        ConfigError: the working folder is the home folder, or an included path is not inside it.
+        ConfigError: the working folder contains the home folder, or lacks an included path.
     """
     working_folder = Path.cwd()
     if Path.home().is_relative_to(working_folder):
@@ -92,7 +95,7 @@ def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspac
 
 
 def _relative_word(word: str) -> str:
-    """Rewrites a path into the working folder, in which a host's copy must take its place."""
+    """Makes an absolute path inside the working folder relative, so it names the host's copy."""
     option, equals, value = word.rpartition("=")
     is_of_windows = os.sep != "/" and os.sep in value and os.path.exists(value)
     path = Path(os.path.abspath(value))
@@ -106,9 +109,11 @@ def _named_inputs(words: Sequence[str]) -> Iterator[str]:
     """Yields the files and the folders with content that a command's arguments name."""
     for previous, word in pairwise(words):
         name, _, value = word.rpartition("=")
+        # The option of `--name=value`, or of `--name value`; "" for a positional argument.
         option = name or (previous if previous.startswith("-") and "=" not in previous else "")
         with suppress(OSError, ValueError):
             is_file = os.path.isfile(value)
+            # The working folder and its parents, such as ".", do not count as inputs.
             is_folder = os.path.isdir(value) and not Path.cwd().is_relative_to(
                 Path(value).resolve()
             )
@@ -118,6 +123,7 @@ def _named_inputs(words: Sequence[str]) -> Iterator[str]:
 
 
 def _is_at(path: str) -> Callable[[str], bool]:
+    """Returns a test of whether a name is this path, or lies below it."""
     return lambda name: name == path or name.startswith(f"{path}/")
 
 
@@ -158,8 +164,8 @@ def _rules_in(folder: Path) -> Rules:
 
 
 def _is_ignored(path: Path, is_folder: bool, rules: Rules) -> bool:
-    for folder, patterns in reversed(rules):
-        name = path.relative_to(folder).as_posix() + "/" * is_folder
+    for folder, patterns in reversed(rules):  # The innermost .gitignore with a match decides.
+        name = path.relative_to(folder).as_posix() + ("/" if is_folder else "")
         if (is_ignored := patterns.check_file(name).include) is not None:
             return is_ignored
     return False
@@ -173,7 +179,8 @@ def _walk(
     Args:
         path: a file or a folder.
         rules: the rules that apply to the path; None to ignore all .gitignore files.
-        parents: the device and inode of each folder that the walk is in, to detect a loop.
+        parents: the device and inode of each folder that the walk is in, to detect a loop. It is
+            empty for the top path, which is never ignored or skipped.
     """
     try:
         status = path.stat()

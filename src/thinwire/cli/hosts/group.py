@@ -1,4 +1,4 @@
-"""Handles all hosts of one command together."""
+"""Handles all hosts of one command together: the machines that `--hosts` starts over SSH."""
 
 from __future__ import annotations
 
@@ -40,6 +40,9 @@ END_TIMEOUT = 30.0
 
 class Hosts:
     """The hosts of one command. Leaving a `with` block ends all connections.
+
+    Inside the block, call `prepare`, then `start`, and then `wait` or `end`. A *tunnel* is a port
+    on a host that `ssh` forwards to this machine, for a host that cannot reach it directly.
 
     Args:
         names: the entries of `--hosts`.
@@ -138,10 +141,11 @@ class Hosts:
             self.runs.append(self._threads.submit(self._run, remote, make_start(index), reconnects))
 
     def _run(self, remote: RemoteHost, start: Start, reconnects: bool) -> int:
+        """Runs a host's command. With `reconnects`, it reruns one that was cut off or killed."""
         with remote.log_file.open("wb", buffering=0) as log:
             code = remote.run(start, log)
             # A host that shuts down sends SIGTERM first. Its own launcher restarts other failures.
-            while reconnects and code in (SSH_FAILED, 128 + 15, 128 + 9):
+            while reconnects and code in (SSH_FAILED, 128 + 15, 128 + 9):  # SIGTERM, SIGKILL.
                 if self._is_stopping.wait(RECONNECT_INTERVAL):
                     break
                 with suppress(ConfigError):
@@ -172,12 +176,13 @@ class Hosts:
             if not was_interrupted:
                 self.interrupt()
             self.wait(SAVE_TIMEOUT)
-        if None in self.wait(0):
+        if None in self.wait(0):  # A command still runs, so the second interrupt kills it.
             self.interrupt()
             self.wait(RECONNECT_INTERVAL)
 
 
 def _forwarding(tunnel: Address, listen: Address) -> str:
+    """Returns the value for `ssh -R`. A wildcard address is reached through loopback."""
     listener = replace(listen, host=WILDCARD_HOSTS.get(listen.host, listen.host))
     return f"{tunnel.target}:{listener.target}"
 
@@ -187,9 +192,11 @@ def _transfer_in_words(remote: RemoteHost, workspace: Workspace) -> str:
     sizes = Counter[str]()
     for name in wanted:
         top, slash, _ = name.partition("/")
-        sizes[top + slash] += workspace.files[name][0]
-    names = [one_line(name) for name, _ in sizes.most_common(3)] + ["..."] * (len(sizes) > 3)
-    files = f"{len(wanted):,} file{'s' * (len(wanted) > 1)}"
+        sizes[top + slash] += workspace.files[name][0]  # A stamp is (size, time).
+    names = [one_line(name) for name, _ in sizes.most_common(3)]
+    if len(sizes) > 3:
+        names.append("...")
+    files = f"{len(wanted):,} file{'s' if len(wanted) > 1 else ''}"
     place = f"{remote.name.login}:{one_line(remote.inventory.folder)}"
     return f"sending {files} ({format_size(remote.wanted_bytes)}: {', '.join(names)}) to {place}"
 

@@ -30,7 +30,9 @@ ARRIVAL_TIMEOUT = 20
 
 
 class HostMembers:
-    """The `OtherMachines` of a listener with `--hosts`.
+    """The `OtherMachines` of a listener with `--hosts`; see cli/join/host.py.
+
+    The launcher calls `start` once its port is open, `interrupt` on a stop signal, and `end` last.
 
     Args:
         hosts: the hosts, which have their files.
@@ -58,12 +60,13 @@ class HostMembers:
 
     def _host_ends(self, remote: RemoteHost, run: Future[int]) -> None:
         """Stops this machine if it would wait in vain for a host that has never reached it."""
-        if remote.is_quiet or not run.result():
+        if remote.is_quiet or not run.result():  # It was told to stop, or has exited with 0.
             return
         registry = Registry(open_store(self._folder, key=self._folder / KEY_FILE))
         for _ in range(ARRIVAL_TIMEOUT):
             registry.seed = registry.stored_seed() or 0
             registry.poll()
+            # All have arrived once the run has a heartbeat of each host, and of this machine.
             if remote.is_quiet or len(registry.heartbeats()) > len(self._hosts.remotes):
                 return
             time.sleep(1)
@@ -104,7 +107,7 @@ def prepared_hosts(
     folder = Path(join_options.where)
     with Hosts(names, find_workspace(command, included), join_options.listen) as hosts:
         hosts.prepare()
-        flags = ["--restart"] * join_options.restarts + ["--no-peer-port"] * (
-            not join_options.peer_port
-        )
+        flags = ["--restart"] if join_options.restarts else []
+        if not join_options.peer_port:
+            flags.append("--no-peer-port")
         yield HostMembers(hosts, folder, [*shared, *flags])

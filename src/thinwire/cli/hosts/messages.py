@@ -9,6 +9,7 @@
     here     `Start`
     here     `Stop`, or the end of the input
 
+"Here" is the machine with `--hosts`, and the agent is the process that `ssh` runs on a host.
 After `Start`, the agent's output is that of its command.
 """
 

@@ -30,9 +30,12 @@ ROOT = "thinwire-hosts"
 class Mirror:
     """The copy with a given name.
 
+    agent.py reports `wanted` and `unlisted_paths` to the machine that has the original. With the
+    answer, it calls `set_aside` for the paths that the original lacks, and then `receive`.
+
     Args:
         name: the name of its folder.
-        files: the stamp of each file that it must have.
+        files: the stamp of each file that it must have: its size, and its time in nanoseconds.
     """
 
     def __init__(self, name: str, files: Mapping[str, Stamp]) -> None:
@@ -59,7 +62,7 @@ class Mirror:
         names: set[str] = set()
         with suppress(OSError, ValueError):
             names.update(json.loads(self.sibling(".sent").read_bytes()))
-        for entry in self.folder.glob("[!._]*"):
+        for entry in self.folder.glob("[!._]*"):  # This skips hidden names, and __pycache__.
             if not entry.is_symlink():  # The user has linked the host's own data here.
                 paths = [entry, *entry.glob("[!._]*")]
                 names.update(path.relative_to(self.folder).as_posix() for path in paths)
@@ -88,7 +91,8 @@ class Mirror:
                     )
                 content = archive.extractfile(member)
                 assert content is not None
-                self._write(path, content, member.mode, self._files[member.name][1])
+                _, time_ns = self._files[member.name]
+                self._write(path, content, member.mode, time_ns)
 
     def _is_inside(self, path: Path) -> bool:
         return path.parent.resolve().is_relative_to(self.folder.resolve())

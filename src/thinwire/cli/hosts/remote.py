@@ -45,6 +45,7 @@ _PROBLEM = re.compile(
     r"thinwire: .* \[[a-z-]+\]$|(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)|.*\d: \w*Warning: "
     r"|.{0,40}\b(ERROR|WARNING|CRITICAL)\b"
 )
+"""Matches the lines that are shown here: thinwire's warnings, exceptions, and logged problems."""
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
@@ -57,6 +58,9 @@ class LoginRefused(ConfigError):
 
 class RemoteHost:
     """One host of `--hosts`. A ConfigError from any method names the host, and the fix.
+
+    Call `connect`, `send_files` and `run`, in this order. They talk to the *agent*, which `ssh`
+    runs on the host; see messages.py. Another thread may call `stop` or `disconnect`.
 
     Args:
         name: the host's entry in `--hosts`.
@@ -115,7 +119,8 @@ class RemoteHost:
             program = brief(self._workspace.command[0])
             folder = Path(greeting.program).parent
             raise self._error(f"{program} is neither in {folder} nor on the PATH. Install it there")
-        for path in self.inventory.missing[:1]:
+        if self.inventory.missing:
+            path = self.inventory.missing[0]
             raise self._error(f"{brief(path)} does not exist there. {self._how_to_provide(path)}")
 
     def _how_to_provide(self, path: str) -> str:
@@ -155,7 +160,7 @@ class RemoteHost:
             raise self._error(f"a file cannot be sent ({error}). Add it to .gitignore") from None
         ready = self._answer(Ready)
         if removed_paths:
-            suffix = f" and {len(removed_paths) - 1} more" * (len(removed_paths) > 1)
+            suffix = f" and {len(removed_paths) - 1} more" if len(removed_paths) > 1 else ""
             self.show(
                 f"not on this machine, so moved to {ready.old_folder}: {removed_paths[0]}{suffix}"
             )
@@ -196,6 +201,7 @@ class RemoteHost:
                 f"thinwire was not found {place}. Install it, or name its Python environment, as "
                 f"in --hosts {login}:~/venv"
             )
+        # If the agent fails, the shell code of ssh.py prints the host's version after its error.
         if version := re.fullmatch(r"thinwire (\S+)", last_line):
             if version[1] != __version__:
                 return self._other_release(version[1])
@@ -213,6 +219,7 @@ class RemoteHost:
         return self._error(f"{last_line.removeprefix('ssh: ')}. Make sure that `ssh {login}` works")
 
     def _last_error(self, skipped: int = 0) -> str:
+        """Returns the last line that `ssh` has written to stderr, before `skipped` final lines."""
         self._ssh_errors.seek(0)
         lines = self._ssh_errors.read().decode(errors="replace").strip().splitlines()
         lines = lines[: len(lines) - skipped] or ["the connection has ended"]

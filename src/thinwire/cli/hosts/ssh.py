@@ -1,5 +1,6 @@
 """Builds the `ssh` command that finds thinwire on a host, and starts its agent.
 
+A *host* is a machine of `--hosts`. Its *agent*, agent.py, receives files and runs the command.
 No option here touches host keys, so the user's own configuration decides about them.
 """
 

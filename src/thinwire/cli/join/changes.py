@@ -2,6 +2,7 @@
 
 The script reports its inputs at its first step; see coordination/machine/inputs.py. When the
 command ends, the launcher stores an `InputRecord` of them as `machines/inputs/MACHINE`.
+The next start compares with that record, since a changed input may begin a new experiment.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class InputRecord(NamedTuple):
     """The inputs with which a command has trained.
 
     Args:
-        stamps: the `stamp_of` each file and folder, by its path.
+        stamps: the `stamp_of` each file and folder (a digest of sizes and times), by its path.
         checksums: the checksum of the content of some of those files.
         variables: a short checksum of each environment variable that the script's source reads.
         saved: the last file in which the script has saved its model; "" if there is none.
@@ -55,8 +56,10 @@ def record_inputs(channel_folder: Path) -> bytes:
         for path, stamp in inputs.stamps.items():
             if stamp_of(path) == stamp:
                 stamps[path] = stamp
-                unchanged += [path] * os.path.isfile(path)
-            # The script itself fills folders, and replaces the checkpoints from which it resumes.
+                if os.path.isfile(path):
+                    unchanged.append(path)
+            # A path that changed during training keeps its old stamp, so the next start notices.
+            # But the script itself fills folders, and replaces the checkpoints that it resumes.
             elif not (inputs.has_resumed or os.path.isdir(path) or path == saved):
                 stamps[path] = stamp
     checksums = {}
@@ -67,8 +70,8 @@ def record_inputs(channel_folder: Path) -> bytes:
             if hashed_bytes <= MAX_HASHED_BYTES:
                 checksums[path] = crc32(Path(path).read_bytes())
     variables = {name: _checksum_of(name) for inputs in reports for name in inputs.variables}
-    record = InputRecord(stamps, checksums, variables, saved * os.path.exists(saved))
-    return json.dumps(record).encode() * bool(reports)
+    record = InputRecord(stamps, checksums, variables, saved if os.path.exists(saved) else "")
+    return json.dumps(record).encode() if reports else b""
 
 
 def changed_input(stored: bytes, progress: RunProgress) -> str:

@@ -1,6 +1,9 @@
 """Hashes and redacts command lines, and reads the errors that a command's processes have left.
 
 A command line may contain access tokens, so it is never stored or shown.
+
+The errors are in the folder that the launcher shares with its command. There, a process creates
+`trains.PID` when it begins to train, and `error.PID` if it ends with an error.
 """
 
 from __future__ import annotations

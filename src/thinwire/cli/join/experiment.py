@@ -1,6 +1,8 @@
 """Decides whether a changed command continues its run, or begins a new experiment.
 
-Whether the script has loaded a checkpoint is only known at its first step, so it waits there:
+A new experiment is a new run, for which the old run's folder is renamed. Whether the script has
+loaded a checkpoint is only known at its first step, so it waits there. It and its launcher *mark*
+flags in the channel, a folder that they share:
 
     launcher: marks UNDECIDED                script: marks FIRST_STEP with its step count
     the script resumes, or others train  ->  the launcher clears UNDECIDED, and the run continues
@@ -49,6 +51,9 @@ class NewExperiment(Exception):
 class ExperimentChoice:
     """Decides between the existing run and a new experiment, for one start of the command.
 
+    The supervisor calls `look` after each poll. The launcher reads `decision` once the command has
+    ended: on "replace" it moves the run aside, and on "follow" it waits for another to do so.
+
     Args:
         registry: the registry that has admitted this machine.
         machine: this machine's number.
@@ -96,7 +101,7 @@ class ExperimentChoice:
         """Updates the decision from the script's status and the registry's last poll."""
         if self.decision in ("replace", "follow") or self._registry.numbering == "user":
             return
-        if status.first_step >= 0:
+        if status.first_step >= 0:  # The script has already begun to train in this run.
             self._continue()
         elif any(hb.reason == REPLACES for hb in self._fresh_heartbeats().values()):
             self._end_command("follow")
@@ -107,12 +112,13 @@ class ExperimentChoice:
         trainers = [m for m, hb in self._fresh_heartbeats().items() if hb.state == "training"]
         is_awaiting = bool(self._deciders()) and not trainers
         self._set_script_held(self._has_changed or is_awaiting)
-        steps = self._channel.text_of(FIRST_STEP)
-        if not steps:
+        step_text = self._channel.text_of(FIRST_STEP)
+        if not step_text:  # The script has not reached its first step yet.
             return
+        is_from_scratch = step_text == "0"
         if self._wait_start is None:
             self._wait_start = now
-        should_replace = self._may_replace and steps == "0" and not trainers
+        should_replace = self._may_replace and is_from_scratch and not trainers
         # These machines may be saving their checkpoints, may have died, or may be reconnecting.
         recent = self._recent()
         maybe_training = [m for m, hb in recent.items() if hb.state in ("training", "stopping")]
@@ -127,7 +133,7 @@ class ExperimentChoice:
         if should_replace:
             self._end_command("replace")
             return
-        if self._has_changed and steps == "0":
+        if self._has_changed and is_from_scratch:
             self._warn_of_old_run(trainers)
         self._continue()
 
@@ -173,7 +179,7 @@ class ExperimentChoice:
                 f"machines {trainers} still train that run. For a new experiment, end them first "
                 "with `thinwire stop`"
             )
-        elif self._registry.store.restarts:
+        elif self._registry.store.restarts:  # The store is reached through a listener.
             reason = "the listener has kept that run. For a new experiment, change its command, too"
         else:
             reason = "other machines have not left that run. For a new experiment, stop them first"

@@ -1,6 +1,7 @@
 """Keeps a run with synchronous steps going while its listener does not answer.
 
-Each launcher's peer port can serve the run's store. The machine whose port does so is the *deputy*.
+The listener is the machine that normally serves the run's store. Each other machine's launcher has
+a *peer port*, which can serve it instead. The machine whose port does so is the *deputy*.
 No machine is elected. Each launcher applies these rules by itself:
 
 1. It uses the listener whenever that answers, so the first machine can return.
@@ -124,6 +125,10 @@ class _Probe:
 class Failover:
     """Chooses the port that serves the run for one machine that is not the listener.
 
+    The launcher calls `start` before each start of its command, and `close` at its own end. In
+    between, the supervisor sets `may_serve` and calls `update_port`. A background thread makes the
+    decisions, and the store's client follows them by calling `deputy`.
+
     Args:
         listener: the listener's HOST:PORT.
         port: this machine's peer port, which also opens clients of other ports.
@@ -147,7 +152,7 @@ class Failover:
         self._machine = 0
         self._probes: dict[str, _Probe] = {}
         self._moved_at = system.monotonic()
-        self._lost_at = math.inf
+        self._lost_at = math.inf  # When the current port was found lost; inf while it is not.
         self._is_closed = threading.Event()
 
     def deputy(self) -> Deputy | None:
@@ -230,13 +235,14 @@ class Failover:
         self._probe({})
 
     def _interval(self) -> float:
+        """Returns the pause between probes. It is short after a move, and during an outage."""
         is_settled = self._system.monotonic() - self._moved_at > ANSWER_TIMEOUT + GIVE_WAY_AFTER
         is_answering = self._run_registry.store.seconds_unheard() < SUSPECT_AFTER - PROBE_INTERVAL
         is_found = self._lost_at == math.inf and (is_answering or not self.may_serve)
         return PROBE_INTERVAL if is_found and is_settled else SEARCH_INTERVAL
 
     def _decide(self, now: float) -> None:
-        """Decides from probes whether to keep the store's server, move to another, or serve it."""
+        """Applies the module's four rules: keeps the current port, moves to another, or serves."""
         registry = self._run_registry
         is_suspect = registry.store.seconds_unheard() > SUSPECT_AFTER or registry.has_other_run
         if self._deputy is None and not is_suspect:
@@ -245,9 +251,11 @@ class Failover:
             return
         ranks = self._ranks()
         current = self._listener if self._deputy is None else self._deputy.target
+        # A deputy that no heartbeat names ranks last.
         rank = self._machine if self.is_serving else ranks.setdefault(current, timing.MAX_MACHINES)
         is_alone = self.is_serving and not self._has_been_joined()
         is_searching = is_alone or is_suspect or self._lost_at < math.inf
+        # While the current port works, only it and the ports that are preferred to it are probed.
         self._probe({target: r for target, r in ranks.items() if is_searching or r <= rank})
         serving_ports = sorted(
             (ranks[t], t) for t, probe in self._probes.items() if probe.is_serving
@@ -260,7 +268,7 @@ class Failover:
             if other_rank < rank or is_lost or (is_alone and has_waited):
                 self._move_to(None if other_rank == LISTENER else Deputy(target), other_rank)
                 return
-        if is_lost and self.may_serve:
+        if is_lost and self.may_serve:  # Rule 3: no port serves the run.
             lower_ports = [target for target, r in ranks.items() if 0 <= r < self._machine]
             may_get_deputy = any(
                 t not in self._probes or not self._probes[t].is_lost for t in lower_ports
@@ -278,6 +286,7 @@ class Failover:
 
     def _ranks(self) -> dict[str, int]:
         """Returns the rank of each port that could serve the run, except this machine's own."""
+        # In descending order, so that the lowest number wins if two machines name the same port.
         ranks = {
             seen.heartbeat.peer_port: machine
             for machine, seen in sorted(self._run_registry.seen.items(), key=lambda item: -item[0])
@@ -309,6 +318,7 @@ class Failover:
         return service is not None and service.seed == registry.seed
 
     def _serve(self) -> None:
+        """Makes this machine the deputy. The supervisor then restores the run in its store."""
         registry = self._run_registry
         try:
             self.addresses = self._port.open()

@@ -1,7 +1,9 @@
 """Removes the files that a script has created while it fast-forwarded to the run's step.
 
-The script lists them in the channel; see sync/common/catch_up.py. They stay until the command has
-ended, since the script may still rename, load or remove them.
+A late script *fast-forwards*: it runs the steps that the run has already taken, without training.
+So the checkpoints that it writes meanwhile are wrong. It lists them in the folder that it shares
+with its launcher; see sync/common/catch_up.py. They stay until the command has ended, since the
+script may still rename, load or remove them.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ MAX_NAMED = 3
 def remove_fast_forward_files(channel_folder: Path) -> None:
     """Removes each listed file that the script has not written again, and each emptied folder.
 
-    It also restores the true files that were hidden from the script.
+    It also restores the earlier files that were only hidden when the script tried to remove them.
     """
     entries = read_listing(channel_folder)
     stamps = {entry.path: entry.stamp for entry in entries if not entry.is_hidden}
@@ -44,5 +46,5 @@ def remove_fast_forward_files(channel_folder: Path) -> None:
         LOG.info(
             "removed %s%s, which the script wrote while it only passed through those steps. The "
             "machines that trained them have the true files",
-            ", ".join(removed[:MAX_NAMED]), f" and {rest} more" * (rest > 0),
+            ", ".join(removed[:MAX_NAMED]), f" and {rest} more" if rest > 0 else "",
         )  # fmt: skip

@@ -56,16 +56,18 @@ class HangWatch:
         peers = list(machines)
         progress = (status.taken, status.rounds, status.activity, tuple(status.transfer))
         # Waiting for a round is not a hang, unless that round ended long ago. A machine without a
-        # share stands by, and the rounds go on without it.
+        # share of the samples stands by, and the rounds go on without it.
         is_current = all(peer.round <= status.round + 2 for peer in peers)
         is_waiting = status.waits_since and (is_current or status.share == 0)
-        # Before its first step and after its last, a command may do anything.
+        # Before its first step and after its last, a command may do anything. `taken` counts this
+        # process's steps, and `holds` or `trains` is non-empty while it has a model in the run.
         is_training = (
             status.taken and (status.holds or status.trains) and status.step != status.steps
         )
         is_left_behind = any(peer.state == "finished" and peer.step > status.step for peer in peers)
         # Once the run has finished, a script that has not taken a step can hang, too.
         must_progress = is_training or (is_left_behind and not status.taken)
+        # `moving_since` is nonzero during a store call that may move many bytes.
         is_active = progress != self._progress or is_waiting or status.moving_since
         self._progress = progress
         # Cap the increment, so that time spent suspended does not count as a hang.

@@ -3,6 +3,9 @@
 A *heartbeat* is the status that a launcher publishes for its machine in the run's store;
 registry.py writes and reads it. From all heartbeats, launchers and `thinwire status` find out
 whether the run has finished, and which machines have an unusual loss.
+
+A machine's *history* is a separate object: one JSON list of `Point` rows and `Event` rows, which
+are told apart by their length. meter.py builds it.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ class Heartbeat:
         speed: steps per second, including the time spent waiting.
         waiting: the fraction of recent time spent waiting for rounds.
         waited: the seconds spent waiting for rounds since this start.
-        first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
+        first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`, which like
+            `Status` is in coordination/machine/channel.py.
         transfer, upload, H, left_out, trains, alone, unpublished_step, behind: see `Status`.
         shares: if steps are split, the latest changes of the machine's share of a step, as
             `[step, share]` pairs.
@@ -134,6 +138,7 @@ class Heartbeat:
     def urgent(self) -> tuple[object, ...]:
         """The fields whose changes the other machines must learn of immediately."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
+        # The slice is a `Transfer`'s kind, bytes done and total, without its estimated time.
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
         models = (self.trains, self.alone, bool(self.unpublished_step))
         member = (self.is_stalled, self.peer_port)
@@ -199,6 +204,7 @@ def read_history(data: bytes | None) -> list[Point]:
     rows = _parse_json(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
+    # A row may lack the last two fields, which have defaults.
     points = (Point(*row) for row in rows if isinstance(row, list) and 6 <= len(row) <= 8)
     return [point for point in points if _is_point(point)]
 
@@ -268,9 +274,8 @@ def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | No
     """
     highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
     for machine, heartbeat in sorted(heartbeats.items()):
-        is_near_end = heartbeat.step + 1 >= 0.99 * highest_step and (
-            heartbeat.step > 0 or not highest_step
-        )
+        is_within_tolerance = heartbeat.step + 1 >= 0.99 * highest_step
+        is_near_end = is_within_tolerance and (heartbeat.step > 0 or not highest_step)
         if heartbeat.state == "finished" and is_near_end and (highest_step or has_trained):
             return machine
     return None
@@ -291,14 +296,18 @@ def find_outliers(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     }
 
     def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
-        return min(high) - max(low) > max((OUTLIER_FACTOR - 1) * abs(max(low)), max(low) - min(low))
+        gap = min(high) - max(low)
+        noise = max(low) - min(low)
+        return gap > max((OUTLIER_FACTOR - 1) * abs(max(low)), noise)
 
     def is_far(machine: int) -> bool:
         machine_losses = losses[machine]
         peer_losses = [values for m, values in losses.items() if m != machine]
         above = sum(is_above(machine_losses, peer) for peer in peer_losses)
         below = sum(is_above(peer, machine_losses) for peer in peer_losses)
-        return 2 * above > len(peer_losses) or (len(peer_losses) > 1 and below == len(peer_losses))
+        is_above_most = 2 * above > len(peer_losses)
+        is_below_all = len(peer_losses) > 1 and below == len(peer_losses)
+        return is_above_most or is_below_all
 
     return [machine for machine in sorted(losses) if is_far(machine)]
 

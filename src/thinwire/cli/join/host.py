@@ -2,6 +2,8 @@
 
 The modules that make the launcher's decisions, such as launcher.py, start commands and open ports
 only through these interfaces. So tests can run them without real processes or sockets.
+The real implementations are in machine.py (`Host`, `Command`), serving.py (`Port`), peer_port.py
+(`PeerPort`) and cli/hosts/members.py (`OtherMachines`).
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class Admission:
     """The information that the launcher passes to one start of the command.
 
     Args:
-        seed: the run's seed.
+        seed: the random number that identifies the run.
         incarnation: a random number that identifies this start.
         has_changed: whether the command differs from the one this machine last trained with.
         machine: this machine's number.
@@ -112,7 +114,7 @@ class Host(Protocol):
 
 
 class Port(Protocol):
-    """A listener's open port."""
+    """A listener's open port. A *successor* process may keep it open after the launcher exits."""
 
     def has_folder(self) -> bool:
         """Returns whether the folder that the listener serves still exists."""

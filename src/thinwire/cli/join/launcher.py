@@ -1,4 +1,10 @@
-"""One machine's launcher: admits it to the run, runs its command, and chooses the exit code."""
+"""One machine's launcher: admits it to the run, runs its command, and chooses the exit code.
+
+A *start* is one execution of the command. During it, a `Supervisor` thread publishes the machine's
+status as *heartbeats* in the run's store. A run is identified by its random *seed*. A changed
+command may begin a *new experiment*: `NewExperiment` then tells the caller, machine.py, to move
+the stored run aside and to create a new `Launcher`.
+"""
 
 from __future__ import annotations
 
@@ -110,6 +116,7 @@ class Launcher:
             decides = options.listen is not None or options.machine == 0
             settle_size(registry, decides, is_stopped=options.has_hosts)
         except OtherSize:
+            # A run that cannot be resized is replaced if it is of another kind, or has finished.
             old_run = self._stored_run()
             is_other_kind = (old_run.numbering, old_run.data) != (registry.numbering, registry.data)
             if self._own_heartbeats(old_run) and (
@@ -120,7 +127,9 @@ class Launcher:
         old_run = self._stored_run()
         has_finished = bool(old_run.seed) and old_run.call(old_run.finisher) is not None
         for machine, last in self._own_heartbeats(old_run).items():
-            # A sidecar cannot restart its command later, and a rerun notebook cell should retrain.
+            # A change is usually judged at the script's first step, but some are due now. A sidecar
+            # (the launcher of `thinwire.connect`) cannot restart its command later, and a rerun
+            # notebook cell should retrain.
             is_due = options.is_sidecar or (has_finished and last.state == "finished")
             if options.has_hosts and not is_due:  # This saves all hosts a second start.
                 is_due = lacks_checkpoint(old_run.call(partial(old_run.stored_inputs, machine)))
@@ -130,6 +139,7 @@ class Launcher:
             self._replace_if_unused(old_run)
 
     def _stored_run(self) -> Registry:
+        """Returns a polled registry of the stored run, of any size; its seed is 0 without a run."""
         old = Registry(self._registry.store, None, self._system)
         old.seed = old.find() or 0
         old.call(old.poll)
@@ -147,7 +157,7 @@ class Launcher:
     def _change(self, run: Registry, machine: int, last: Heartbeat) -> str:
         """Describes what has changed since this machine last trained in a run; "" if nothing."""
         host = self._host
-        if not last.command:
+        if not last.command:  # This machine has never trained in the run.
             return ""
         if last.command not in (host.command_checksum(run.seed), host.earlier_checksum(run.seed)):
             return COMMAND_HAS_CHANGED
@@ -262,7 +272,8 @@ class Launcher:
         has_changed = bool(change)
         may_replace = has_changed and self._options.may_replace_run
 
-        # A machine that missed the end of the run may just be resuming. Its script will show that.
+        # `finisher` is a machine that has finished the run, if any. A changed command on a machine
+        # that missed that end still starts: it may just be resuming, which its script will show.
         if finisher is not None and (last.state == "finished" or not may_replace):
             if not may_replace and self._awaits_new_run(has_changed and last.state == "finished"):
                 return None
@@ -289,16 +300,17 @@ class Launcher:
         if self._failover is not None:
             self._failover.start(registry, self._machine)
         admission = Admission(
-            seed,
-            1 + self._system.random_bits(30),
-            has_changed,
-            self._machine,
-            registry.N,
-            registry.numbering,
-            registry.data,
+            seed=seed,
+            incarnation=1 + self._system.random_bits(30),  # It identifies this start; 0 means none.
+            has_changed=has_changed,
+            machine=self._machine,
+            machines=registry.N,
+            numbering=registry.numbering,
+            data=registry.data,
         )
         first_heartbeat = Heartbeat(
             error=last.error,
+            # This machine has had no share of the steps since its last start ended.
             shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
             run=seed,
             start=start,
@@ -351,7 +363,8 @@ class Launcher:
         options = self._options
         if options.numbering == "user" or options.listen is not None:
             return self._registry.admit(self._machine)
-        claim = take_number(self._registry, self._host.claims(seed), first=int(options.by_port))
+        first = 1 if options.by_port else 0  # A listener is machine 0.
+        claim = take_number(self._registry, self._host.claims(seed), first=first)
         self._host.remember(seed, claim)
         self._machine = claim.machine
         return claim.start
@@ -414,6 +427,7 @@ class Launcher:
             and not last.start
             and not registry.alive(registry.seen, timing.TAKEOVER_TIMEOUT)
         )
+        # After BY_REQUEST the last start has exited with 0, so no loop would have run it again.
         if last.reason == BY_REQUEST or is_newcomer or not registry.seen:
             registry.call(registry.continue_run)
         # The user may be restarting all machines right now.
@@ -503,7 +517,7 @@ class Launcher:
 def command_outcome(command: Command, code: int, shutdown: Shutdown) -> Outcome:
     """Returns the outcome of a command that has exited with this code."""
     channel = command.channel
-    if shutdown.reason not in ("", BY_REQUEST):
+    if shutdown.reason not in ("", BY_REQUEST):  # It was ended because the run is done.
         return Outcome("finished", shutdown.reason, 0)
     if channel.is_stopping() or (channel.was_signalled() and code == 0):
         reason = shutdown.stop_reason()
@@ -520,5 +534,5 @@ def command_outcome(command: Command, code: int, shutdown: Shutdown) -> Outcome:
     with suppress(ValueError):
         cause = f"killed by {signal.Signals(-code).name}"
     if error := command.error():
-        cause = f"{one_line(error, MAX_REASON - 40)} ({cause})"
+        cause = f"{one_line(error, MAX_REASON - 40)} ({cause})"  # Leave room for the cause.
     return Outcome("failed", cause, code)

@@ -1,4 +1,9 @@
-"""Connects the launcher to this machine: its store, its port, and its command's environment."""
+"""Connects the launcher to this machine: its store, its port, and its command's environment.
+
+`run_machine` is the entry point. `RealHost` and `_RealCommand` implement the protocols of host.py,
+which documents their methods. A *deputy* is a machine that serves the run's store, on its *peer
+port*, while the listener does not answer; see failover.py.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +90,7 @@ def run_machine(
     show_log()
     traffic = Traffic(max_bandwidth)
     new_host = new_host or RealHost
-    if options.where.startswith(SCHEME):
+    if options.where.startswith(SCHEME):  # This machine joins a listener.
         assert key is not None
         listeners, deputy = _find_run(options, alternatives, key)
         options = replace(options, where=str(listeners[0]))
@@ -96,7 +101,7 @@ def run_machine(
         host.peer_port = port
         return Launcher(options, registry_for(options, store), host, failover).run(None)
     moved_seed = None
-    while True:
+    while True:  # Each `NewExperiment` moves the stored run aside, and launches again.
         # A listener reads the store from its own disk, which is not network traffic.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
         host = new_host(options, command, str(store), shared, variables, traffic)
@@ -104,7 +109,7 @@ def run_machine(
         try:
             return _launch(options, registry_for(options, store), host, key)
         except NewExperiment as old_run:
-            if old_run.seed == moved_seed:
+            if old_run.seed == moved_seed:  # The last attempt has not moved this run.
                 reason = f"the name {Path(options.where).name}{OLD}{old_run.seed:08x} is taken"
                 raise cannot_move(options.where, reason) from None
             moved_seed = old_run.seed
@@ -137,6 +142,7 @@ def _find_run(
 
 
 def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
+    """Runs the launcher of a listener, with its port open, or of a run in a folder or a bucket."""
     launcher = Launcher(options, registry, host)
     if options.listen is None:
         if options.may_replace_run:
@@ -150,7 +156,9 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
         try:
             launcher.check_stored_run()  # This rejects a wrong key before the port opens.
         except NewExperiment:
-            server.open()  # This ends a successor, and fails if another listener has the folder.
+            # This ends a process that an earlier launcher has left to serve the port, and fails if
+            # another listener has the folder.
+            server.open()
             raise
         port = server.keeper() if host.others is None else None
         server.open()
@@ -163,6 +171,7 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
 def _begin_experiment(
     folder: Path, old_run: NewExperiment, key: Path | None, is_sidecar: bool
 ) -> None:
+    """Moves the old run's folder aside, unless another machine has done so, and logs that."""
     old_folder = set_aside(folder, old_run.seed, key)
     if is_sidecar and old_folder is not None:
         LOG.info("starting a new run. The earlier run is kept in %s", old_folder)
@@ -209,7 +218,7 @@ class RealHost:
         options = self._options
         if options.numbering == "user":
             return checksum(self.words, seed)
-        pairs = zip(self._shared[::2], self._shared[1::2], strict=True)
+        pairs = zip(self._shared[::2], self._shared[1::2], strict=True)  # Each option has a value.
         # Changing --key or --min-bits does not begin a new experiment.
         method = [f"{name} {value}" for name, value in pairs if name not in ("--key", "--min-bits")]
         data = f"{options.numbering} {options.machines} {options.batch} {options.own_data}"
@@ -379,6 +388,7 @@ class _RealCommand:
         return training_has_failed(self.channel.folder)
 
     def has_died(self, process: int) -> bool:
+        # The first call with an ID only finds the process. Later calls check that same process.
         if self._script is None or self._script.pid != process:
             self._script = None
             with suppress(psutil.Error):

@@ -2,6 +2,7 @@
 
 supervisor.py gives these classes the status that the script reports to its launcher. It publishes
 their results in the machine's heartbeat and history, for `thinwire status` and `thinwire report`.
+`Status`, in coordination/machine/channel.py, documents the counters.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class _Sample(NamedTuple):
 
 
 class Meter:
-    """Tracks the status of one incarnation of a script. Times come from `System.monotonic`."""
+    """Tracks a script's status during one start of it. Times come from `System.monotonic`."""
 
     def __init__(self) -> None:
         self._reset()
@@ -67,7 +68,11 @@ class Meter:
         self._last_loss_report = (-math.inf, 0.0, 0)
 
     def update_heartbeat(self, heartbeat: Heartbeat, status: Status, now: float) -> Heartbeat:
-        """Returns a copy of the heartbeat, updated from the script's status."""
+        """Returns a copy of the heartbeat, updated from the script's status.
+
+        Each call also advances the estimates of the step time, the speed and the loss, and decides
+        whether the script is idle: it neither steps nor waits for a round, as in an evaluation.
+        """
         if status.taken < self._steps_taken:  # torchrun has restarted the script.
             self._reset()
         waited = status.waited
@@ -83,7 +88,7 @@ class Meter:
             worked_until = now - waited
             seconds = (worked_until - self._worked_until) / (status.taken - self._steps_taken)
             self._worked_until = worked_until
-            if seconds > 0:
+            if seconds > 0:  # It is -inf at the first step.
                 # The estimate rises only slowly, so that a pause is not mistaken for a slow step.
                 self._step_seconds = min(seconds, 1.1 * self._step_seconds)
         # A script that waits for a round is not idle. On a congested link, a whole wait may pass
@@ -94,13 +99,14 @@ class Meter:
             self._last_active = now
         idle_timeout = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * self._step_seconds)
         # The first steps may compile the model, and there is no estimate of a step's time yet.
-        has_no_rounds = bool(status.trains) and not status.holds
+        has_no_rounds = bool(status.trains) and not status.holds  # Alone, or synchronous steps.
         is_warm = status.rounds > 1 or (has_no_rounds and status.taken > MIN_IDLE_STEPS)
         is_idle = is_warm and now - self._last_active > idle_timeout
         is_idle = is_idle and not status.has_open_round  # The script's update is still in flight.
         speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
         reached = status.step if status.taken > 0 else 0
         shares = heartbeat.shares
+        # The share is this machine's fraction of each step's samples; -1 unless steps are split.
         if status.share >= 0 and round(status.share, 3) != heartbeat.share:
             shares = [*shares, [status.step + status.behind, round(status.share, 3)]][-RECENT:]
         losses = [*heartbeat.losses, *self._new_loss(status, now)][-RECENT:]
@@ -179,12 +185,12 @@ class Meter:
 
 
 class History:
-    """A machine's progress over all its incarnations, sampled less often as the run gets longer.
+    """A machine's progress over all its starts, sampled less often as the run gets longer.
 
     Args:
-        points: the points from the machine's earlier incarnations.
+        points: the points from the machine's earlier starts.
         interval: the minimum number of seconds between two points.
-        events: the events from the machine's earlier incarnations.
+        events: the events from the machine's earlier starts.
     """
 
     def __init__(self, points: list[Point], interval: float, events: Sequence[Event] = ()) -> None:
@@ -235,6 +241,7 @@ class History:
         """Keeps the newest point of each period, so that many restarts do not evict old points."""
         times = [point.time for point in self.points]
         first_time = min(times)
+        # This leaves about half of the maximum number of points.
         period = 2 * (max(times) - first_time) / MAX_HISTORY_POINTS
         self.interval = max(self.interval, period)
         newest = {(point.time - first_time) // self.interval: point for point in self.points[1:]}

@@ -3,6 +3,10 @@
 A *round* is the exchange in which the machines combine their updates after some local steps.
 A *phase* is a part of a run with its own folder in the store. A new one starts when more tensors
 train, or when the script replaces the weights.
+
+cli/export.py first calls `request_own_models`, for machines without rounds. For a run with rounds,
+it then calls `request_base` and `request_model` if the store lacks those tensors. All three follow
+the machines through their heartbeats, the status that each publishes every two seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from thinwire.local_steps.store_rounds.reader import STORE_TIMEOUT
 LINE_INTERVAL = 30.0
 """Seconds between two log lines that show the upload's progress."""
 FIRST_FOLDER = ""
-"""The folder of the first optimizer in a run's first training, which is the store's top level."""
+"""The folder of the run's first optimizer, which is the store's top level."""
 ANY_ROUND = 0
 """A request names the oldest round whose model it accepts, so this one accepts any model."""
 
@@ -34,6 +38,7 @@ def request_own_models(registry: Registry) -> None:
     """Asks the machines that run no rounds to store their model, and waits for them.
 
     Such machines train alone, train while the other machines stand by, or take synchronous steps.
+    Afterwards, this checks whether the store has the model of the machine with the highest step.
 
     Raises:
         ConfigError: the machine with the highest step has ended while it was training alone.
@@ -42,7 +47,7 @@ def request_own_models(registry: Registry) -> None:
     def states() -> set[str]:
         """Returns the names of the complete states in the store.
 
-        A name with "-" is one of a state's tensor files. The index has none, and is written last.
+        A state's index is named STEP.TOKEN, and is written after its tensor files, STEP.TOKEN-N.
         """
         return {n for n in registry.call(lambda: registry.store.names(STATES)) if "-" not in n}
 
@@ -50,12 +55,14 @@ def request_own_models(registry: Registry) -> None:
         """Returns whether a machine trains a model that no rounds carry to the store."""
         # `trains`, `alone` and `holds` list folders: those of the optimizers that train, of those
         # whose newest model is only on that machine, and of the phases whose rounds it follows.
+        # `unpublished_step` is nonzero if it has dropped all others, and has not stored its model.
         has_own_model = bool(heartbeat.alone or heartbeat.unpublished_step)
         return bool(heartbeat.trains) and (has_own_model or not heartbeat.holds)
 
     initial_states = states()
 
     def busy() -> bool:
+        """Returns whether no new state has been stored, but a machine may still store one."""
         training = _training(registry).values()
         is_stored = bool(states() - initial_states)
         return not is_stored and any(lacks_rounds(hb) or hb.upload for hb in training)
@@ -63,7 +70,7 @@ def request_own_models(registry: Registry) -> None:
     if any(map(lacks_rounds, _training(registry).values())):
         show_log()
         LOG.info("the run's folder lacks the latest model; requesting it from a machine")
-        name = f"{HEARTBEATS}/{WANTED}"
+        name = f"{HEARTBEATS}/{WANTED}"  # Each launcher sees this object, and tells its script.
         registry.call(lambda: registry.store.create(name, b""))
         try:
             quiet_polls = 0
@@ -86,9 +93,10 @@ def request_own_models(registry: Registry) -> None:
         )  # fmt: skip
     if FIRST_FOLDER not in heartbeats[furthest].alone:
         return  # That machine has not trained alone.
-    # A script may take a few steps between `thinwire stop` and its end.
     stored_step = max((int(name.partition(".")[0]) for name in states()), default=-1)
-    if stored_step < heartbeats[furthest].step and not (stored_step >= 0 and registry.stop):
+    # A script may take a few steps between `thinwire stop` and its end, so then any state will do.
+    is_stopped_with_state = stored_step >= 0 and registry.stop
+    if stored_step < heartbeats[furthest].step and not is_stopped_with_state:
         raise ConfigError(
             f"machine {furthest} has trained alone up to step {heartbeats[furthest].step:,}, so "
             f"{registry.store} lacks its model. Use the model that its script has saved"
@@ -104,7 +112,7 @@ def request_model(registry: Registry, store: Store) -> None:
 
 
 def request_base(registry: Registry, store: Store) -> None:
-    """Like `request_model`, for the frozen tensors."""
+    """Like `request_model`, for the frozen tensors. The object frozen/list marks them complete."""
     _request(
         registry,
         store,
@@ -135,7 +143,7 @@ def _request(
         return
     show_log()
     LOG.info("%s has no %s yet; asking a machine for an upload", store, description)
-    driver = Driver(store, STORE_TIMEOUT)
+    driver = Driver(store, STORE_TIMEOUT)  # It runs the store calls that `requests` yields.
     # The machines have the numbers below N, so this command asks under N. It lists no items, since
     # it has no part of the model yet.
     token = system.random_bytes(4).hex()

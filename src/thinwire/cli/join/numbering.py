@@ -19,6 +19,9 @@ from thinwire.errors import ConfigError
 def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> Claim:
     """Claims a machine number that no running machine has, and returns the claim.
 
+    It tries a number that this machine had before, then one that was never used, and then the
+    number of the machine that left longest ago.
+
     Args:
         registry: a registry that has already polled the run.
         remembered: the claims on this machine's disk.
@@ -27,7 +30,7 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
     Raises:
         ConfigError: the run is full.
     """
-    for claim in sorted(remembered, key=lambda c: not c.is_of_host):
+    for claim in sorted(remembered, key=lambda c: not c.is_of_host):  # This host's come first.
         machine = claim.machine
         seen = registry.seen.get(machine)
         has_ended = seen is not None and seen.heartbeat.state in ENDED
@@ -51,6 +54,7 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
     departed = {m: seen for m, seen in registry.seen.items() if m in numbers and m not in alive}
     for machine in sorted(departed, key=lambda machine: departed[machine].heartbeat.time):
         start = starts[machine]
+        # A later start without a heartbeat means that a launcher is just taking this number.
         if departed[machine].version.start == start and registry.claim(machine, start + 1):
             return Claim(machine, start + 1)
     raise ConfigError(

@@ -1,4 +1,8 @@
-"""Parses the options of join mode, and rejects incompatible combinations."""
+"""Parses the options of join mode, and rejects incompatible combinations.
+
+In join mode, each machine runs its own `thinwire run`. cli/run.py calls `parse_join_options`, fills
+in the remaining fields of `JoinOptions`, and then calls `check`.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,8 @@ class JoinOptions:
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         min_bits: the fewest bits per gradient element that the user allows; None if not given.
-        numbering: who gives the machines their numbers; see `Numbering`.
+        numbering: "user" if `--machine` or Slurm numbers the machines. Otherwise the run does so:
+            "fixed" with `--machines`, and "elastic" if machines may come and go.
         peer_port: whether this machine may open a port for other machines, or the address that
             the user has chosen for it. The host 0.0.0.0 means the one that the listener sees.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
@@ -137,7 +142,11 @@ def parse_join_options(
     has_invitation: bool = False,
     machines: int | None = None,
 ) -> JoinOptions:
-    """Parses the command-line options of join mode; raises a ConfigError if they are invalid."""
+    """Parses the command-line options of join mode; raises a ConfigError if they are invalid.
+
+    If the run numbers its machines, this calls itself as for `--machine 0/N`. That 0 is only a
+    placeholder until `JoinOptions.as_admitted`.
+    """
     if join == "" or (join is None and listen is None):
         raise ConfigError(
             "join mode needs the run's location: give --join FOLDER|URL|HOST:PORT, or --listen PORT"
@@ -223,7 +232,11 @@ def _parse_machine(machine: str) -> tuple[int, int]:
 
 
 def check(join_options: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
-    """Raises a ConfigError if the command or another option is incompatible with join mode."""
+    """Raises a ConfigError if the command or another option is incompatible with join mode.
+
+    `options` has the other options of `thinwire run`: "key", "preset", the preset's "arguments",
+    and "settings".
+    """
     if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
         native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
     if join_options.is_client and not options["key"]:

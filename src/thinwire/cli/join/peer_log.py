@@ -24,7 +24,7 @@ class PeerLog:
             last_error = self._last_errors.get(machine, heartbeat.error)
             self._last_errors[machine] = heartbeat.error
             if heartbeat.takes_part and heartbeat.state == "training" and not heartbeat.is_hung:
-                self._logged_reasons.pop(machine, None)
+                self._logged_reasons.pop(machine, None)  # It is back, so a repeat is logged again.
             where = f"at step {heartbeat.step:,}" if heartbeat.step else "before its first step"
             reason = heartbeat.reason
             if heartbeat.state == "failed":
@@ -39,13 +39,10 @@ class PeerLog:
                 event = f"has failed: {reason}"
             else:
                 continue
-            is_new = reason not in (
-                BY_REQUEST,
-                REPLACES,
-                FOLLOWS,
-                self._logged_reasons.get(machine),
-            )
-            if is_new and machine != self._machine:
+            # The user has caused these stops: with `thinwire stop`, or with a changed command.
+            is_intended = reason in (BY_REQUEST, REPLACES, FOLLOWS)
+            is_new = reason != self._logged_reasons.get(machine)
+            if is_new and not is_intended and machine != self._machine:
                 self._logged_reasons[machine] = reason
                 advice = "The same command brings it back"
                 if heartbeat.state == "failed" and not heartbeat.step:

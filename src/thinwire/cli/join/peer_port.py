@@ -43,12 +43,15 @@ ASK_TIMEOUT = 5.0
 
 
 class RealPeerPort:
-    """The `PeerPort` of this process. Any thread may use it.
+    """The `PeerPort` of this process; host.py documents its methods. Any thread may use it.
+
+    `assign` comes first. The port listens only on loopback until it is *announced*: opened at an
+    address that other machines can call.
 
     Args:
         listeners: the listener's addresses, starting with the one that this machine uses.
         key: the run's key file.
-        choice: see `JoinOptions.peer_port`.
+        choice: True to announce any free port when needed, False for never, or the user's address.
         traffic: counts the bytes that the port exchanges with other machines.
     """
 
@@ -127,7 +130,7 @@ class RealPeerPort:
 
     def has_states(self) -> bool:
         """Returns whether the port's folder holds training states."""
-        patterns = f"{STATES}/*", f"*/{STATES}/*"  # Each further training has a subfolder.
+        patterns = f"{STATES}/*", f"*/{STATES}/*"  # A command's later trainings have subfolders.
         return any(any(self.folder.glob(pattern)) for pattern in patterns)
 
     def close(self, keeps_states: bool) -> None:
@@ -157,10 +160,12 @@ class RealPeerPort:
         listener = self._local_listener()
         if not isinstance(choice, Address):
             host = self._host_towards_listener()
-            announced = f"{_bracketed(host)}:{listener.add_address(Address(_bracketed(host), 0))}"
+            free_port = listener.add_address(Address(_bracketed(host), 0))
+            announced = f"{_bracketed(host)}:{free_port}"
         else:
             if not self._addresses.announced:
                 listener.add_address(Address(ANY_HOST, choice.port))
+            # If the user has given only a port, announce the host that the listener sees.
             host = self._host_towards_listener() if choice.host == ANY_HOST else ""
             announced = f"{self._host_as_seen(host) if host else choice.host}:{choice.port}"
         if isinstance(choice, Address) or self._addresses.announced:

@@ -2,7 +2,8 @@
 
 The launcher serves while its command runs, and after a normal end. If the command fails or is
 preempted, the launcher must exit, so that a loop can restart it. Nor does it wait for machines that
-have stood by. A successor process then serves the port.
+have stood by, with no share of the samples. A *successor*, a background process that serving.py
+starts, then serves the port.
 
 The successor also stays for a while to tell absent machines that the run has ended, if something is
 known to start them again, so that their restart loops end, too. It exits when a new launcher wants
@@ -34,6 +35,8 @@ QUIET_WAIT = 3.0
 
 class PortKeeper:
     """Finds out which machines need a port, and waits for them.
+
+    The launcher calls `serve_after_command`, and its successor calls `serve_as_successor`.
 
     Args:
         port: the listener's open port.
@@ -73,6 +76,7 @@ class PortKeeper:
                 self._system.sleep(DRAIN_SECONDS)
 
     def _machines_needing_successor(self, has_failed: bool, stopped_by: int) -> list[int]:
+        """Returns the machines for which a successor must keep the port; [] if it may close."""
         if stopped_by:
             # Ctrl-C must leave no process behind. A preempted machine serves for as long as it can.
             return self._running_machines(RUNNING) if stopped_by == signal.SIGTERM else []
@@ -90,7 +94,7 @@ class PortKeeper:
 
         def is_needed() -> bool:
             nonlocal deadline
-            if not self._port.is_claimed():
+            if not self._port.is_claimed():  # A new launcher wants the port.
                 return False
             is_early = self._system.monotonic() - start_time < SILENCE_TIMEOUT
             if self._running_machines() or (is_early and self._unstarted_machines()):
@@ -148,6 +152,7 @@ class PortKeeper:
 
 
 def _may_return(last: Heartbeat) -> bool:
+    """Returns whether a restart loop may start the machine with this last heartbeat again."""
     # A machine that failed before its first step, for example when refused, would only fail again.
     was_refused = last.state == "failed" and not last.reached
     return not (was_refused or last.state == "finished" or last.reason == BY_REQUEST)

@@ -12,8 +12,10 @@
     machines/deputy             this store stands in for the listener's; see failover.py
     machines/history/2.3.17     machine 2's steps and losses over time
 
-A heartbeat's *urgent* fields are those that other machines must see at once; see `Heartbeat`. The
-store *moves* whenever a different port begins to serve the run; see failover.py.
+A *heartbeat* is the status that a machine's launcher publishes. Its *urgent* fields are those that
+other machines must see at once; see `Heartbeat`. The store *moves* whenever a different port begins
+to serve the run: the listener's, or that of a *deputy*, which stands in for it; see failover.py.
+`store.restarts` is true for a store that is reached through such a port.
 
 No store can replace an object safely, so each heartbeat is a new object, and older ones are
 removed. A single listing then shows which machines are alive, and whose urgent fields have changed.
@@ -135,6 +137,10 @@ class SeenHeartbeat:
 class Registry:
     """Reads and writes a run's heartbeats, and keeps one reader's view of them.
 
+    A launcher calls `open`, then `admit` or `claim`, and then `poll` and `write` repeatedly. `poll`
+    ignores heartbeats until `seed` is set. `poll`, `write` and most other methods try the store
+    only once; wrap them in `call` to retry during an outage.
+
     Args:
         store: the store that holds the run.
         machines: the number of machines that the run must have; None accepts any number.
@@ -223,6 +229,7 @@ class Registry:
             if seed is None and not creates:
                 LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
         elif seed is None and store.restarts:
+            # This tells `wait_for_restore` on the listener that this machine has no run to restore.
             self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
         # If only the heartbeats still have the run's seed, this restores the run object.
         has_run_object = self.call(lambda: "run" in store.names("machines"))
@@ -276,7 +283,8 @@ class Registry:
         # In a store that lets old objects expire, `RUN` may be gone while the run continues.
         if self.store.names("machines"):
             return False
-        # A script that was joining may have put its settings into a new listener's folder.
+        # A script that was joining may have put its settings into a new listener's folder. Only
+        # the settings of join mode have "notes" set.
         try:
             return not json.loads(self.store.get(TRAINED) or b"{}")["notes"]
         except (ConfigError, ValueError, LookupError, TypeError):
@@ -287,7 +295,11 @@ class Registry:
         return self.call(self.stored_seed, timeout)
 
     def stored_seed(self) -> int | None:
-        """Like `find`, but with a single try."""
+        """Like `find`, but with a single try. Both adopt the run's `N`, `numbering` and `data`.
+
+        Raises:
+            OtherSize: the stored run is not as this reader expects.
+        """
         store = self.store
         try:
             text = store.get(RUN) if "run" in store.names("machines") else None
@@ -314,7 +326,8 @@ class Registry:
         numbering: Numbering = "elastic" if run.get("elastic") else "user"
         if "fixed" in run:
             numbering = "fixed"
-        if self.N and not (self._takes_any_size and numbering != "user"):
+        adopts_size = self._takes_any_size and numbering != "user"
+        if self.N and not adopts_size:
             self._check_size(numbering, N, data)
         self.numbering = numbering
         self.data = data
@@ -358,7 +371,7 @@ class Registry:
     # Reading.
 
     def poll(self, reads_all: bool = False) -> None:
-        """Reads the heartbeats whose urgent fields have changed.
+        """Reads the heartbeats whose urgent fields have changed, and the request to stop.
 
         With `reads_all`, this reads every heartbeat, which also refreshes steps and losses.
         """
@@ -366,6 +379,7 @@ class Registry:
         now = self.system.monotonic()
         is_first = self._polled_at is None
         if self._polled_at is not None:
+            # The cap keeps an outage of the store from counting as the machines' silence.
             self.watched += min(now - self._polled_at, 2 * HEARTBEAT_INTERVAL)
         self._polled_at = now
         self.names = set(names)
@@ -526,7 +540,7 @@ class Registry:
         # Two launchers that start at the same time have not seen each other's heartbeats.
         if not self.call(lambda: self.store.create(f"{STARTS}/{machine}/{start}", b"")):
             return False
-        if start > 3:
+        if start > 3:  # Keep only the three latest claims.
             with suppress(Exception):
                 self.store.remove([f"{STARTS}/{machine}/{start - 3}"])
         return True
@@ -579,6 +593,7 @@ class Registry:
         self.stop = False
 
     def _stop_name(self) -> str:
+        """Returns the first of stop, stop-1, stop-2, ... that has not been marked as over."""
         names = (f"{STOP}-{number}" if number else STOP for number in count())
         return next(name for name in names if f"{name}.over" not in self.names)
 
@@ -606,9 +621,9 @@ class Registry:
     def could_continue_in(self, store: Store) -> bool:
         """Returns whether a listener's store holds this run, or no other run that has trained."""
         registry = Registry(store, None, self.system)
-        return registry.stored_seed() == self.seed or not registry._has_trained_other_than(
-            self.seed
-        )
+        if registry.stored_seed() == self.seed:
+            return True
+        return not registry._has_trained_other_than(self.seed)
 
     def _has_trained_other_than(self, seed: int) -> bool:
         for _, name in _newest(self.store.names(HEARTBEATS), MAX_MACHINES).values():
@@ -640,7 +655,7 @@ class Registry:
     def has_only_run_object(self) -> bool:
         """Returns whether the run object was recreated, but the backed-up objects are missing."""
         names = self.store.names("machines")
-        return "run" in names and "ranks" not in names
+        return "run" in names and "ranks" not in names  # Each script writes machines/ranks/NUMBER.
 
     def restore(self, backup: dict[str, bytes]) -> bool:
         """Restores this run from `backup`, and returns whether that was possible.

@@ -35,7 +35,7 @@ def settle_size(registry: Registry, decides: bool, is_stopped: bool = False) -> 
     try:
         registry.find()
     except OtherSize:
-        old = Registry(registry.store, None, registry.system)
+        old = Registry(registry.store, None, registry.system)  # It accepts any size.
         old.seed = old.find() or 0
         changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
         if (old.N != registry.N or changes_kind) and _can_resize(old, changes_kind, is_stopped):
@@ -43,10 +43,14 @@ def settle_size(registry: Registry, decides: bool, is_stopped: bool = False) -> 
                 _resize(old, registry)
             else:
                 _await_resize(registry)
-        registry.find()
+        registry.find()  # This raises again if the size still differs.
 
 
 def _can_resize(old: Registry, changes_kind: bool, is_stopped: bool) -> bool:
+    """Returns whether the run is unfinished, and no machine runs it or may return to it.
+
+    `changes_kind` means another numbering or other data options, which only an untrained run takes.
+    """
     old.call(old.poll)
     has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
     if changes_kind and (has_trained or any(seen.heartbeat.reached for seen in old.seen.values())):
@@ -58,6 +62,7 @@ def _can_resize(old: Registry, changes_kind: bool, is_stopped: bool) -> bool:
 
 
 def _resize(old: Registry, new: Registry) -> None:
+    """Rewrites the run object, which holds the size and the seed, and keeps the old seed."""
     store = new.store
     new.call(lambda: store.remove([*_size_dependent_objects(store), RUN]))
     new.call(lambda: new.name_run(old.seed))
@@ -73,6 +78,7 @@ def _resize(old: Registry, new: Registry) -> None:
 
 
 def _size_dependent_objects(store: Store) -> Iterator[str]:
+    # A command may train several times in a row. Each later training has a folder, training-N.
     trainings = [f"{name}/" for name in store.names("") if name.startswith("training-")]
     for folder in (
         training + subfolder

@@ -42,7 +42,7 @@ ADDRESS_INTERVAL = 1.0
 
 
 class Server:
-    """The `Port` of a real listener.
+    """The `Port` of a real listener; host.py documents that protocol's methods.
 
     Args:
         folder: the folder that holds the run.
@@ -101,6 +101,7 @@ class Server:
                     raise
                 time.sleep(0.05)
         local = local_address(self._address)
+        # This machine's own command connects through `local`, which outlasts a change of address.
         if self._address.host not in (local.host, *WILDCARD_HOSTS):
             try:
                 self._listener.add_address(local)
@@ -145,6 +146,7 @@ class Server:
         return self._claim.exists()
 
     def hand_over(self, machines: list[int]) -> None:
+        """Creates the claim file, starts a successor, and waits until that is ready to listen."""
         with suppress(OSError):
             os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
             arguments = (self._folder, self._address.target, self._key, self._machine)

@@ -7,7 +7,8 @@ There are two reasons to end a command that is still running:
 - Another machine has finished the run, and this script would take long to reach its own end.
 
 In both cases the command gets a SIGTERM, and is killed if it has not ended `SAVE_TIMEOUT` seconds
-later. The supervisor calls the methods of `Shutdown` repeatedly, from its heartbeat thread.
+later. The supervisor calls the methods of `Shutdown` repeatedly, from its heartbeat thread. It
+passes this machine's own `Heartbeat`, and the `Status` that the script has last reported.
 """
 
 from __future__ import annotations
@@ -180,16 +181,13 @@ class Shutdown:
         if self._last_round is None or self._last_round.rounds != status.rounds:
             self._last_round = _LastRound(now, status.taken, status.rounds)
         has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END
-        keeps_stepping = (
-            bool(heartbeat.holds or heartbeat.trains) and not heartbeat.idle_at and has_stepped
-        )
-        if (
-            heartbeat.speed
-            and (heartbeat.holds or heartbeat.trains)
-            and (heartbeat.steps or keeps_stepping)
-        ):
+        is_training = bool(heartbeat.holds or heartbeat.trains)
+        keeps_stepping = is_training and not heartbeat.idle_at and has_stepped
+        # `heartbeat.steps` is the step at which the script should end; 0 if that is unknown.
+        if heartbeat.speed and is_training and (heartbeat.steps or keeps_stepping):
             # With a part of the data, a slower machine's script may end at an earlier step.
             last_step = min(heartbeat.steps or math.inf, final_step)
+            # `speed` includes the time spent waiting for other machines, which is now over.
             seconds_left = (last_step - heartbeat.step) * (1 - heartbeat.waiting) / heartbeat.speed
             if seconds_left > CATCH_UP_TIMEOUT:
                 return f"this script would need {format_seconds(seconds_left)} to reach its end"
@@ -204,7 +202,8 @@ class Shutdown:
             return (
                 f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
             )
-        if not status.taken and not {TRAINED, STATES} & {*self._registry.store.names("")}:
+        # A run with rounds has the object `TRAINED`, and one with synchronous steps has `STATES`.
+        if not status.taken and {TRAINED, STATES}.isdisjoint(self._registry.store.names("")):
             return "the run's model is no longer available"
         return ""
 

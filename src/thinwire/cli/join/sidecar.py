@@ -1,6 +1,7 @@
 """The launcher of a program that calls `thinwire.connect`: its command is its parent process.
 
 thinwire/sync/connect/sidecar.py starts this module, and documents the messages between the two.
+It runs the same launcher as `thinwire run`, with its own `Host` and `Command`; see host.py.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class _SidecarHost(RealHost):
 
     @contextmanager
     def new_command(self) -> Iterator[Command]:
-        if self._started.is_set():
+        if self._started.is_set():  # An event, since `run_machine` may create several hosts.
             raise ConfigError("the run has changed; see the log. Call connect() again")
         self._started.set()
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
@@ -93,6 +94,7 @@ class _Parent:
         self._has_ended = threading.Event()
 
     def run(self, admission: Admission) -> int:
+        """Sends the parent its options, and waits until it reports its end, or dies."""
         host = self._host
         host.greet(admission)
         host.traffic.on_count = self.channel.publish_traffic
@@ -148,6 +150,7 @@ def _read_line() -> bytes:
 
 
 def _serve(request: Request) -> None:
+    """Runs the launcher: as a client if the request has an invitation, else as the listener."""
     user_invitation = None if request.invitation is None else Invitation.read(request.invitation)
     place = request.folder if user_invitation is None else user_invitation.address.target
     options = parse_join_options(place, request.listen, None, False, [""], has_invitation=True)

@@ -33,7 +33,7 @@ def command_sources(command: list[str]) -> list[bytes]:
     """Returns the contents of the files that a command names, and of their local imports."""
     # Split the arguments, since a shell's command string or `--option=value` is a single argument.
     words = [word for argument in command for word in re.split(r"[\s=;]+", argument)]
-    pending: list[tuple[Path, Path]] = []
+    pending: list[tuple[Path, Path]] = []  # Each file, with the folder in which its imports start.
     for option, word in [*pairwise(["", *command]), *pairwise(["", *words])]:
         if option == "-m":
             files = _module_files(Path(), [*word.split("."), "__main__"])
@@ -71,6 +71,7 @@ def _imported_files(source: bytes, file: Path, root: Path) -> Iterator[Path]:
 
 
 def _module_files(folder: Path, names: list[str]) -> Iterator[Path]:
+    """Yields the files that importing a dotted name may run. They need not exist."""
     for name in names:
         yield folder / f"{name}.py"
         folder /= name

@@ -1,6 +1,8 @@
 """The launcher's thread, which sends this machine's heartbeats and reads the other machines'.
 
-The thread passes a summary of the other machines to the script, as a `ClusterView`.
+A *heartbeat* is a machine's status in the run's store. Through the *channel*, a shared folder, the
+thread reads the script's `Status`, and passes it a `ClusterView` of the other machines. A *deputy*
+is a machine that serves the store while the listener does not answer; see failover.py.
 """
 
 from __future__ import annotations
@@ -69,6 +71,9 @@ class Intervals(NamedTuple):
 class Supervisor:
     """Sends heartbeats and monitors the run during one start of the command.
 
+    The launcher calls `start`, runs the command, and then calls `end`. In between, the thread
+    repeats `_measure` and `_exchange`, and may signal or kill the command.
+
     Args:
         registry: the registry that has admitted this machine.
         machine: this machine's number.
@@ -130,7 +135,7 @@ class Supervisor:
             self._history.add_event(last.heartbeat, "has fallen silent")
         self._final_state: tuple[State, str] | None = None
 
-        # The last heartbeat that was written to the store.
+        # The last heartbeat that was written to the store. Setting it to None forces a new write.
         self._last_sent: Heartbeat | None = None
         self._sent_name = ""
         self._version = Version(heartbeat.start, beat=0, changes=0)
@@ -142,6 +147,7 @@ class Supervisor:
 
         self._backup: dict[str, bytes] = {}
         self._store_was_lost = False
+        # False after `end`, and while the store holds another run or has reassigned this number.
         self._may_write = True
         self._thread: Thread | None = None
         self._wake = threading.Event()
@@ -324,7 +330,8 @@ class Supervisor:
         has_new_event = self._history.events != self._stored_events
         if is_last or has_new_event or (has_new_point and is_due):
             data = self._history.to_bytes()
-            self._registry.write(HISTORY, self._machine, self._version[:2], data)
+            version = (self._version.start, self._version.beat)
+            self._registry.write(HISTORY, self._machine, version, data)
             self._history_sent_at = now
             self._stored_events = self._history.events
 
@@ -348,6 +355,7 @@ class Supervisor:
         if not self._may_write:
             return
         has_change = self._has_urgent_change
+        # Allow half a poll interval, so that the poll nearest to the due time sends the heartbeat.
         is_due = now - self._sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
         if has_change or is_due:
             self._send_heartbeat_if_room()
@@ -355,7 +363,7 @@ class Supervisor:
             return
         heartbeats = self._publish_view()
         self._choice.look(self._status, now)
-        if self._choice.is_open:
+        if self._choice.is_open:  # A new experiment may still replace this run.
             return
         if not self._channel.is_stopping():  # Otherwise the user is stopping all machines.
             self._peer_log.log_stops(heartbeats)
@@ -466,6 +474,7 @@ class Supervisor:
         seen = self._registry.seen.get(self._machine)
         if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
             return
+        # Another start has written under this number. The one with the lower version gives way.
         if self._registry.numbering != "user" and seen.version > self._version:
             self._restart(
                 f"another machine also has the number {self._machine}, which was reassigned while "
