@@ -1,4 +1,8 @@
-"""Advice for short runs with sharded data, on how to keep a single machine's number of steps."""
+"""Advice for short runs with sharded data, on how to keep a single machine's number of steps.
+
+With *sharded* data, each machine trains on different batches, so an epoch has fewer steps. With
+*split* steps, the machines divide each batch instead. A *round* averages the machines' updates.
+"""
 
 from __future__ import annotations
 

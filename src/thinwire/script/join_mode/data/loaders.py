@@ -4,6 +4,10 @@ A training loader is either *sharded*, so that each machine gets different batch
 that all machines read all batches and each computes a part of every step. A loader's *role* is what
 is known about its use; see watch/roles.py. A machine's *shape* is its ranks, batch size and
 gradient accumulation. Shards are assigned in *groups* of consecutive batches.
+
+A *sweep* is one iteration over a loader. A *cut* says what split steps divide: samples or
+micro-batches. A *plan* gives each machine's share of the work from some position in the data on.
+With local steps, the machines average their updates in a *round* after every H steps.
 """
 
 from __future__ import annotations
@@ -154,6 +158,9 @@ class _LoaderDepth(threading.local):
 class MachineData:
     """Gives this machine its shard of each loader that feeds training.
 
+    The patches of `DataLoader` call `register_loader` and `length`, and each `LoaderSweep` asks for
+    its shards and records its progress here. The first call that needs a plan runs `shapes`.
+
     Args:
         machine: this machine's index.
         machines: the number of machines in the run.
@@ -234,6 +241,7 @@ class MachineData:
             self.activity.rng = ScriptRNG(machine, self._keeps_rng, self._may_split_steps, agree)
         self.is_elastic = is_elastic
         self.step_sampler = StepSampler(machine, logs=is_first_rank)
+        # An elastic run's size is unknown, so its steps need only be divisible between two.
         self.splitter = StepSplitter(
             self.step_sampler, 2 if is_elastic else machines, self.activity, is_elastic
         )
@@ -258,6 +266,7 @@ class MachineData:
         self._shapes: Sequence[MachineShape] = ()
 
     def _keeps_rng(self) -> bool:
+        """Returns whether training must use the script's own RNG state; see `ScriptRNG`."""
         # A script without a loader draws its own batches, which must differ between machines.
         is_first_step = self.splitter.is_in_whole_first_step and self._may_split_steps()
         has_loader = self.splits_steps or self.activity.has_training_batch
@@ -494,6 +503,7 @@ class MachineData:
             open_sweep = self.last_sweeps[role]() if role in self.last_sweeps else None
             trains = None if open_sweep is None else open_sweep.is_training_sweep()
             may_train = self.roles.should_shard_length(role, trains)
+            # A split loader keeps its length, except in a mean over the batches that it yielded.
             if may_train and self._keeps_length(role):
                 if role.assigned_batches and purpose_of_length(role) == "mean":
                     batches = role.assigned_batches

@@ -2,7 +2,8 @@
 
 A *sweep* is one iteration over a loader, and a *shard* is the batches of it that one machine trains
 on. sweeps.py creates a `ShardingSampler` for each sweep, and tells it when the script has trained
-on a batch.
+on a batch. Batches are read in *groups* of consecutive ones, which the machines divide. The last
+group is *padded* with repeated batches, so that all machines end together.
 """
 
 from __future__ import annotations
@@ -112,6 +113,7 @@ class ShardingSampler(Iterator[Any]):
         if shard is None:
             self._ready += ((BatchInfo(first, False), batch) for batch in group)
             return bool(group)
+        # A shortcut for split steps, where each group is one batch that every machine takes.
         if shard is ALL_BATCHES and self.trains and group:
             self._ready.append((BatchInfo(first, True, group[0]), group[0]))
             return True

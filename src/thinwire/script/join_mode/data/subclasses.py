@@ -1,4 +1,8 @@
-"""Corrects the length of a `DataLoader` subclass that computes its own length."""
+"""Corrects the length of a `DataLoader` subclass that computes its own length.
+
+script/libraries/torch.py wraps its `__len__` in `visible_length`, and its `__iter__` in `counted`
+if that is a generator. A *sharded* length counts only the batches that this machine trains on.
+"""
 
 from __future__ import annotations
 

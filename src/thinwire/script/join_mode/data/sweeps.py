@@ -2,6 +2,8 @@
 
 A sweep *trains* if the script trains on its batches. At its start, a sweep is at most *expected* to
 train, or *certain* to. It is *confirmed* once a step or a backward pass follows one of its batches.
+It is then *sharded*, so that each machine gets other batches, or *split*, so that all machines read
+all batches and each computes a part of every step. A loader's *role* is what is known of its use.
 The *source* is the loader's batch sampler, or the iterator of a *stream* (an `IterableDataset`).
 The *cut* says how split steps are divided among the machines; see split/cuts.py.
 """
@@ -70,6 +72,8 @@ class LoaderSweep(Iterator[Any]):
     """One sweep over a loader, from `iter(loader)` to its end.
 
     The loader's iterator uses this object as its batch sampler, and calls `fetch` for each batch.
+    So each batch passes twice: `__next__` issues its indices, and `fetch` gives it to the script,
+    later if workers prefetch. `_start`, `_confirm_training` and `_end` each take effect only once.
 
     Args:
         data: this process's `MachineData`.
@@ -150,6 +154,7 @@ class LoaderSweep(Iterator[Any]):
             self._agree_on_seed()
 
     def _agree_on_seed(self) -> None:
+        """Adopts the run's RNG state, so that all machines draw the same seed for the workers."""
         script_rng = self._activity.script_rng
         if script_rng is not None and current_thread() is main_thread():
             script_rng.agree(derive_seed(self._seeds[0], "workers"))
@@ -213,7 +218,8 @@ class LoaderSweep(Iterator[Any]):
             is_common = has_own_generator or self._has_agreed_seed
             return base_seed if is_common or not self._is_expected else self._seeds[0]
         # In training, each machine's workers need their own random numbers for augmentation.
-        offset = self._data.machine << 16 if self._is_expected else 0
+        # torch adds a worker's id to the base seed, so the machines are 2**16 apart.
+        offset = (self._data.machine << 16) if self._is_expected else 0
         return (base_seed + offset) % (1 << 63)
 
     @contextmanager
@@ -225,7 +231,11 @@ class LoaderSweep(Iterator[Any]):
             yield
 
     def _start(self, iterator_state: Any = None) -> None:
-        """Starts the source, unless it has already been started."""
+        """Starts the source, unless it has already been started.
+
+        A sweep that is expected to train first gets its cut and its own RNG state. `iterator_state`
+        is a sampler's state that was saved without thinwire, or with split steps.
+        """
         if self._has_started:
             return
         self._has_started = True
@@ -255,6 +265,7 @@ class LoaderSweep(Iterator[Any]):
         self._skip_batches(self._skips)
 
     def _new_rng_state(self) -> IsolatedRNGState:
+        """Returns the RNG state for the source: a copy of the script's if possible, else seeded."""
         drawing_sweep = self._data.drawing_sweep()
         # Two sources with copies of one state would draw the same numbers.
         is_taken = drawing_sweep is not None and drawing_sweep.role is not self.role
@@ -364,6 +375,7 @@ class LoaderSweep(Iterator[Any]):
         now = self._activity.counts
         before = self._counts_at_start
         trained_batches = max(now.backward - before.backward, now.steps - before.steps)
+        # The script has trained no more often than it got whole batches.
         if trained_batches <= self._fetches - cutter.cut_batches and self._resumed_from is None:
             self._data.splitter.keep_batches(
                 f"the script has not trained on {cutter.cut_batches} batches that were cut, as if "
@@ -685,6 +697,7 @@ class LoaderSweep(Iterator[Any]):
             steps = own_steps * max(shard.steps) // shard.steps[shard.machine]
         else:
             steps = -1
+        # A sampler's batch holds indices, and its first one identifies it. A stream's holds data.
         head_checksum = checksum_of(last.group_head, 64 if role.is_stream else 1)
         if role.is_stream and self._cutter is not None:
             head_checksum = 0  # No two machines have collated the same samples.
@@ -775,7 +788,7 @@ class LoaderSweep(Iterator[Any]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continues from a saved position, even from one that was saved without thinwire."""
-        if "began" not in state:
+        if "began" not in state:  # It is the state of the sampler's own iterator.
             self._start(state)
             if self.cut is not None:
                 self._skips = math.ceil(

@@ -1,7 +1,8 @@
 """Notices that a script runs a model which thinwire does not watch, such as its EMA copy.
 
 Hooks on all modules would slow every step, and break compiled graphs. So a thread looks at the
-main thread's stack now and then.
+main thread's stack now and then. A forward pass counts as progress, so that a long evaluation is
+not reported as a hang.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class ForwardWatch:
             self._last_steps = self._steps()
             return
         stack = _call_stack(_current_frame(self._thread))
+        # A forward pass runs inside `nn.Module._call_impl`.
         is_in_module = any(
             code.co_filename == _FILE_OF_MODULE and "call" in code.co_name for code, _ in stack
         )

@@ -1,4 +1,9 @@
-"""Reports the script's step, loss, waiting time and received signals to the launcher."""
+"""Reports the script's step, loss, waiting time and received signals to the launcher.
+
+The *launcher* is the `thinwire run` process beside the script. It reads a status and marker files
+from their *channel*, a private folder. An optimizer has *rounds* if it takes local steps. A script
+that is behind the run *fast-forwards*: it runs the steps that the run has taken, without training.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,9 @@ ENDS_BEHIND = (
 
 class Reporter:
     """Reports for one process. Every rank records its signals, and rank 0 reports the rest.
+
+    An optimizer starts with `begins`, or with `joins` and `has_joined` if it has rounds. Each step
+    calls `backward_begins` for its passes, and `stepped`. `training_ends` and `script_ends` follow.
 
     Args:
         channel: the channel to this machine's launcher.
@@ -147,7 +155,8 @@ class Reporter:
         status.warnings = {**LOGGED}
         self._count(optimizer, step_count)
         status.loss_sum, status.losses = self._losses.step_ends()
-        # Only training with rounds is watched for divergence.
+        # Only training with rounds is watched for divergence. `holds` lists the run's models that
+        # this process has, and `alone` those whose newest version is only on this machine.
         if self._loss_watch is not None and status.holds and not status.alone:
             self._loss_watch.step_ends(status.loss_sum, status.losses)
         step = max(self._steps.values())
@@ -167,7 +176,8 @@ class Reporter:
         if was_fast_forwarded:
             self.catch_up.step_is_fast_forwarded(max(1, step))
         if not is_behind:
-            self.catch_up.end(step - (not was_fast_forwarded), logs=self.tracker.reports)
+            last_fast_forwarded = step if was_fast_forwarded else step - 1
+            self.catch_up.end(last_fast_forwarded, logs=self.tracker.reports)
         elif not self._data.has_trainer:  # A trainer skips the steps, and their checkpoints.
             self.catch_up.hold_output(logs=self.tracker.reports)
 
@@ -175,7 +185,8 @@ class Reporter:
         """Records the script's end, which is a failure if it has not reached the run's step."""
         is_behind |= self.catch_up.holds_output
         step = self._status.step
-        self.catch_up.end(step + self._status.behind * (not is_behind), self.tracker.reports)
+        last_fast_forwarded = step if is_behind else step + self._status.behind
+        self.catch_up.end(last_fast_forwarded, self.tracker.reports)
         if not self.tracker.reports or has_failed() or self._channel.was_signalled():
             return
         if is_behind:
@@ -213,6 +224,7 @@ class Reporter:
         self._steps_since_notice = self._steps_since_notice + 1 if channel.is_notified() else 0
         if self._steps_since_notice > MAX_STEPS_AFTER_NOTICE:
             channel.unmark(NOTIFIED)
+        # A stop that `thinwire stop` has asked for is never withdrawn.
         if channel.is_stopping() and not (channel.has(HALTED) or channel.view().stop):
             self._stopping_since = min(self._stopping_since, now)
         else:

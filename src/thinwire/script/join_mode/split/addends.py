@@ -1,7 +1,8 @@
 """Finds what each term contributes to a loss, for terms that are weighted differently in a part.
 
-Autograd does not save the operands of a sum. So once a script has such a loss, `+` and `-` on its
-scalars are patched to record their operands in the metadata of the result's node.
+A *term* is one sum or mean over samples, and a *part* is one machine's portion of a batch. Autograd
+does not save the operands of a sum. So once a script has such a loss, `+` and `-` on its scalars
+are patched to record their operands in the metadata of the result's node.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ def _add(sign: int, method: Any, scalar: Tensor, other: Any) -> Any:
 
 
 def _operand_record(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | float, int]:
+    """Returns whether an operand has an autograd node, a copy of its value, and its sign."""
     if isinstance(operand, Tensor):
         return operand.requires_grad, operand.data.clone(), sign
     return False, operand, sign
@@ -69,6 +71,7 @@ def term_contributions(node: Any, value: float | None, terms: Collection[Any]) -
         if addends is not None and (number := float(factors[0].value)):
             factor = 1 / number if factors[0].divides else number
             return {term: factor * addend for term, addend in addends.items()}
+    # Any other operation is opaque, so its value can only be attributed to a single term.
     ancestors = outputs_before([Output(node)], lambda n: n not in terms and not is_layer(n))
     term_nodes = {output.node for output in ancestors if output.node in terms} or {None}
     return None if value is None or len(term_nodes) > 1 else {term_nodes.pop(): value}

@@ -1,6 +1,7 @@
 """Cuts the batches of one sweep over a loader down to this machine's samples.
 
-A batch's *slot*, or *place*, is its epoch and its index. It identifies the batch on all machines.
+A *sweep* is one iteration over the loader. A batch's *slot*, or *place*, is its epoch and its
+index. It identifies the batch on all machines. A *plan* gives each machine's share of the samples.
 """
 
 from __future__ import annotations
@@ -27,6 +28,9 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 class BatchCutter:
     """Cuts the batches of one sweep. Workers prefetch, so a batch is cut long before it arrives.
+
+    For each batch, `LoaderSweep` calls `own_indices` (`selection` for an `IterableDataset`) before
+    it is loaded, and `arrives` afterwards. Batches are assumed to arrive in the order of the cuts.
 
     Args:
         splitter: the step splitter of this process.
@@ -58,6 +62,7 @@ class BatchCutter:
         self.cut_batches = 0
         self.knows_places = True
         self._trains = False
+        # Parts that are being loaded, and loaded parts that Accelerate still holds back.
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
 
@@ -85,8 +90,8 @@ class BatchCutter:
         place = (slot.epoch, slot.at) if self.knows_places else ()
         if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
             plan = None
-            if self.is_cutting and (whole := self._splitter.one_machine) is not None:
-                _, plan = self._splitter.step_sampler.assign(whole, slot)
+            if self.is_cutting and (whole_cut := self._splitter.one_machine) is not None:
+                _, plan = self._splitter.step_sampler.assign(whole_cut, slot)
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
         select, plan = self._splitter.step_sampler.assign(self._cut, slot)
@@ -99,6 +104,7 @@ class BatchCutter:
         return select, positions
 
     def _stays_whole(self, plan: Plan) -> bool:
+        """Returns whether the next batch stays uncut, so that its step can be compared or timed."""
         if self._splitter.is_in_whole_first_step:
             return True
         whole_steps = self._splitter.whole_steps
@@ -106,7 +112,7 @@ class BatchCutter:
             return False
         step_sampler = self._splitter.step_sampler
         if (
-            step_sampler.skims
+            step_sampler.skims  # It fast-forwards through steps that the run has taken.
             or step_sampler.machine not in plan.active_machines
             or self._splitter.needs_steady_rows
         ):

@@ -1,4 +1,8 @@
-"""Decides whether the machines of a new run split their steps, and logs the run's choices."""
+"""Decides whether the machines of a new run split their steps, and logs the run's choices.
+
+With *split* steps, all machines read the same batches, and each computes a part of every step. A
+*cut* says what they divide. In an *elastic* run, machines may come and go.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ TOO_SLOW = (
 
 def why_not_split(local_cut: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
     """Returns why machines with these `MachineShape`s cannot split their steps; "" if they can."""
+    # A shape is (ranks, batch size, accumulation, word). The word describes the machine's cut.
     for machine, (*_, word) in enumerate(shapes):
         if not word:
             return f"machine {machine} has begun this run without --batch split"

@@ -26,6 +26,7 @@ MIN_MATCHES = 2
 SHOWS = re.compile(r"print|log|info|debug|write|scalar|postfix|description|format")
 """Matches the names of functions that only show a value."""
 GUARD = re.compile(r"(max|float|1|1\.0|1e-\d+|[(), +])*")
+"""Matches what is left of a divisor such as `max(n, 1)` or `n + 1e-8` without its variable."""
 SIZE_OF_BATCH = re.compile(r"len\((.+)\)|(.+)\.size\(0\)|(.+)\.shape\[0\]")
 
 
@@ -45,13 +46,13 @@ class CountWatch:
         return self._batches >= WATCHED_BATCHES + MIN_MATCHES
 
     def counter_before(self, batch: Any, samples: int) -> str:
-        """Records the next part, and returns the name of a variable that sums part sizes, or ""."""
+        """Records the next cut batch; returns a variable that sums such batches' sizes, or ""."""
         if self.is_over:
             return ""
         self._batches += 1
         previous_values = self._values
         self._values = dict(_sums_that_matter())
-        sizes = set().union(*self._sizes) - {0, 1}
+        sizes = set().union(*self._sizes) - {0, 1}  # A step counter also grows by 0 or 1.
         self._sizes.append({samples, *_token_counts(batch)} if self._values else set())
         for name, value in self._values.items():
             if value - previous_values.get(name, value) in sizes:
@@ -71,6 +72,7 @@ def _token_counts(batch: Any) -> Iterator[int]:
 
 
 def _sums_that_matter() -> Iterator[tuple[str, int]]:
+    """Yields the integers that the two innermost loops update, as with `+=`, and rely on."""
     loops = list(enclosing_loops(inspect.currentframe()))
     for loop, variables in loops[:2]:
         targets = (node.target for node in ast.walk(loop) if isinstance(node, ast.AugAssign))
@@ -112,7 +114,7 @@ def is_used(name: str, node: ast.AST) -> bool:
         )
         if not isinstance(sides[0], ast.Constant) and _is_only(name, sides[1]):
             return is_used(name, sides[0])
-    if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":
+    if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":  # A guard.
         return not isinstance(node.left, ast.Name) and is_used(name, node.left)
     return any(is_used(name, child) for child in ast.iter_child_nodes(node))
 
@@ -142,7 +144,8 @@ def _asks_for_size(test: ast.Compare, samples: int, variables: Any) -> bool:
     """Returns whether `test` compares the batch size with a number that currently equals it."""
     sides = [test.left, *test.comparators]
     limits = [side for side in sides if not _is_size_of_batch(side, samples, variables)]
-    return len(limits) == len(sides) - 1 == 1 and evaluate_int(limits[0], variables) == samples
+    is_size_against_limit = len(limits) == 1 and len(sides) == 2
+    return is_size_against_limit and evaluate_int(limits[0], variables) == samples
 
 
 def _is_size_of_batch(node: ast.expr, samples: int, variables: Any) -> bool:

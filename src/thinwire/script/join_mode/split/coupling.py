@@ -104,7 +104,9 @@ class _Head(NamedTuple):
         is_set = gradient.isfinite() & (gradient != 0)
         # Sequences may have their samples in the second dimension.
         is_second = gradient.dim() > 2 and gradient.shape[1] == self.samples
-        rows = (is_set.transpose(0, dim) for dim in range(1 + is_second))
+        sample_dims = (0, 1) if is_second else (0,)
+        rows = (is_set.transpose(0, dim) for dim in sample_dims)
+        # One sample owns len(view) / samples of the rows.
         return all(
             view.reshape(len(view), -1).any(1).sum() * self.samples > len(view) for view in rows
         )
@@ -131,6 +133,7 @@ def _is_product_of_outputs(square: Output) -> bool:
 
 
 def _has_diagonal(head: _Head) -> bool:
+    """Returns whether the rows' targets (their lowest gradients) lie on a diagonal of a matrix."""
     for gradient in head.gradients([square for square in head.squares if len(square.shape) == 2]):
         if gradient is not None and len(gradient) >= MIN_ROWS_OF_DIAGONAL:
             strides = set(gradient.argmin(1).diff().tolist())
@@ -140,6 +143,7 @@ def _has_diagonal(head: _Head) -> bool:
 
 
 def _has_mixed_rows(head: _Head) -> bool:
+    """Returns whether a matrix's first row and first column each depend on several samples."""
     for square, gradient in zip(head.squares, head.gradients(head.squares), strict=True):
         if gradient is None:
             continue
@@ -152,6 +156,7 @@ def _has_mixed_rows(head: _Head) -> bool:
 
 
 def _has_cross_terms(head: _Head) -> bool:
+    """Returns whether the second derivative links one sample's output to other samples' outputs."""
     # A pass to an earlier layer would cross the later ones, which takes memory and hits BatchNorm.
     operands = (operand for output in head.outputs for operand in grad_operands(output.node))
     earlier = {edge.node for edge in outputs_before(operands, lambda _: True, inf)}
@@ -159,8 +164,9 @@ def _has_cross_terms(head: _Head) -> bool:
     for gradient in head.gradients(last, create_graph=True)[:MAX_PROBES]:
         if gradient is None or not gradient.requires_grad:
             continue
-        # A sample without a label has no gradient.
-        sizes = gradient.detach().abs().reshape(*gradient.shape[: 1 + (gradient.dim() > 2)], -1)
+        # Probe the sample or token with the largest gradient, since one without a label has none.
+        leading_dims = 2 if gradient.dim() > 2 else 1
+        sizes = gradient.detach().abs().reshape(*gradient.shape[:leading_dims], -1)
         largest = torch.unravel_index(sizes.sum(-1).argmax(), sizes.shape[:-1])
         if any(map(head.is_spread, _backward(gradient, _probe_at(gradient, largest), last))):
             return True

@@ -67,11 +67,12 @@ def for_one_machine(reason: str) -> Cut:
 
 
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
+    """Returns the cut that divides a batch's samples, or a "batch" cut with the reason why not."""
     min_size = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
     # Until a batch sampler has yielded a batch, its batches are assumed to be large enough.
     batch = recipe.batch or (min_size * machines if recipe.has_lists else 0)
     multiple = 1 if batch % recipe.multiple else recipe.multiple
-    min_size += -min_size % multiple
+    min_size += -min_size % multiple  # Round up to a multiple.
     no_window = recipe.why_no_window or (
         f"no Trainer, Lightning or `accelerator.accumulate` accumulates {machines} batches or more"
     )

@@ -34,6 +34,7 @@ OF_EVALUATION = re.compile(r"val|test|dev")
 
 def place_of_decision(nodes: Collection[Any]) -> str:
     """Returns the line where the script acts on the loss with these autograd nodes; "" if none."""
+    # Walk outwards. A caller gets the loss from a return value, or through a nonlocal name.
     holders: set[str] = set()
     is_returned = False
     for frame in frames_outside(TRAINERS):
@@ -56,7 +57,7 @@ def monitored_training_metric(names: Iterable[object]) -> str:
 
 
 def _is_local(name: str, code: CodeType) -> bool:
-    return name in code.co_varnames[code.co_argcount :]
+    return name in code.co_varnames[code.co_argcount :]  # An argument may be the caller's object.
 
 
 def _frame_statements(frame: FrameType) -> list[ast.stmt]:
@@ -109,6 +110,7 @@ class LossFlow:
                 self._trace_statement(statement, is_certain)
 
     def _trace_statement(self, statement: ast.stmt, is_certain: bool) -> None:
+        """Checks a statement for a decision, applies its assignment, and follows its blocks."""
         parts = list(_direct_expressions(statement))
         is_running = any(part.lineno <= self._line <= (part.end_lineno or 0) for part in parts)
         if is_running:
@@ -126,6 +128,7 @@ class LossFlow:
             self.follow(handler.body, is_certain=False)
 
     def _assign(self, statement: ast.stmt, has_loss: bool, is_certain: bool) -> None:
+        """Adds the statement's targets to `held` if it uses the loss, or drops overwritten ones."""
         value = getattr(statement, "value", None)
         if isinstance(statement, ast.Return) or isinstance(value, ast.Yield):
             self.returns |= has_loss
@@ -151,6 +154,11 @@ class LossFlow:
         return any(map(self._has_loss, ast.iter_child_nodes(node)))
 
     def _look_for_decision(self, node: ast.AST, is_test: bool, is_source: bool) -> None:
+        """Sets `decides_at` if an expression compares the loss, or passes it to a deciding call.
+
+        `is_test` says that it is the condition of an `if` or a `while`, and `is_source` that a call
+        in its statement returns the loss.
+        """
         name = _called_name(node)
         if self.decides_at or isinstance(node, ast.JoinedStr) or SHOWS.search(name):
             return

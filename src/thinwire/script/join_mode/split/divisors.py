@@ -1,9 +1,10 @@
 """Makes the mean of the parts' gradients the gradient of the whole batch.
 
-A part's loss is S / D, where S is a sum and the divisor D counts samples, tokens, a mask, or
-weights. The whole batch's loss is sum(S) / sum(D), which is the mean of the parts' losses, each
-weighted by its D. A term that grows with the number of samples, as a sum does, is first multiplied
-by the ratio of the batch size to the part's size.
+A *part* is one machine's samples of a batch, and a *term* is one sum or mean in its loss. A part's
+loss is S / D, where S is a sum and the divisor D counts samples, tokens, a mask, or weights. The
+whole batch's loss is sum(S) / sum(D), which is the mean of the parts' losses, each weighted by its
+D. A term that grows with the number of samples, as a sum does, is first multiplied by the ratio of
+the batch size to the part's size.
 
 One weight does not suffice for terms with different divisors, or for several passes in a step. The
 machines then exchange their divisors before each pass, and scale each term by its own share.
@@ -79,7 +80,7 @@ class _History:
     samples: int
     has_varied: bool = False
     has_had_other_samples: bool = False
-    powers: tuple[int, ...] = (1, -1)
+    powers: tuple[int, ...] = (1, -1)  # Each n for which value ~ samples**n has held so far.
 
     def add(self, value: float, samples: int) -> None:
         self.has_varied |= value != self.value
@@ -96,11 +97,12 @@ class _History:
         """Returns whether the number seems to count the part's items; `whole` is the batch size."""
         if self.has_varied or self.has_had_other_samples:
             return self.has_varied
+        # No evidence yet: guess that a multiple of the part's size counts it.
         return self.value % self.samples == 0 and (self.value != whole or self.samples == whole)
 
 
 class LossDivisors:
-    """Weights the backward passes of one training.
+    """Weights the backward passes of one training. `StepSplitter` calls `weigh` before each.
 
     Args:
         other_parts: queries the machines that compute the other parts.
@@ -125,6 +127,7 @@ class LossDivisors:
         self.has_ranks = False
         self.why_inexact = ""
         self.ignores_parts = False
+        # Keyed by a term's index and operation, and by the number's position among its factors.
         self._numbers: dict[tuple[int, str, int], _History] = {}
         self._is_mean: dict[tuple[int, str], bool] = {}
         self._has_one_divisor: bool | None = None
@@ -134,7 +137,7 @@ class LossDivisors:
         self._first_divisors: list[float] = []
         self._first_shapes: list[tuple[int, ...]] = []
         self._first_samples = 0
-        self._equal_passes = 0
+        self._equal_passes = 0  # -1 once a smaller part has changed the loss's shapes.
         self._previous_divisors: list[float] = []
 
     def weigh(
@@ -157,6 +160,7 @@ class LossDivisors:
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
             counts_of_terms = [float(divisor) for divisor in divisors]
+            # A divisor that is no multiple of the sample count must count a subset.
             self._has_mask |= any(count != 1 and count % samples for count in counts_of_terms)
             self._check(counts_of_terms, samples, is_first)
             self._check_shapes([shape_before_mask(term) for term in terms], samples)
@@ -164,7 +168,7 @@ class LossDivisors:
         divisor = divisors[0] if by_divisor else samples
         self.has_sum = max(scales) > 1
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
-        fraction = counts * samples / whole
+        fraction = samples / whole if counts else 0.0
         if agreed := self.shares.scales(divisors, identities, samples, fraction, by_divisor):
             divisor, factors = agreed
             scales = [scale * factor for scale, factor in zip(scales, factors, strict=True)]
@@ -233,9 +237,16 @@ class LossDivisors:
         name = (index, term.node.name())
         if name not in self._is_mean:
             self._is_mean[name] = has_normalized_weights(term)
-        return samples, degree + (not self._is_mean[name])
+        if not self._is_mean[name]:
+            degree += 1  # A plain sum grows with the samples.
+        return samples, degree
 
     def _check(self, divisors: list[float], samples: int, is_first: bool) -> None:
+        """Sets `why_inexact` if one weight per step cannot stand for these divisors.
+
+        One weight suffices if the divisors are *regular*, which means proportional to the sample
+        count. It also suffices if all terms and all passes of the step have the same divisor.
+        """
         if self._has_one_divisor is None:
             # All machines must use the same unit for their weights, so this choice is final.
             self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
@@ -258,6 +269,7 @@ class LossDivisors:
             self.why_inexact = "the script accumulates batches whose losses have unequal divisors"
 
     def _check_shapes(self, shapes: list[tuple[int, ...]], samples: int) -> None:
+        """Sets `ignores_parts` if parts smaller than the first keep giving the same shapes."""
         self._first_shapes = self._first_shapes or shapes
         if len(shapes) != len(self._first_shapes):
             return  # The loss has an optional term or one term per sample, which proves nothing.

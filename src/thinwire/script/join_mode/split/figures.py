@@ -1,10 +1,13 @@
 """Warns about a loop that may compare a count from its part of a batch with a whole size.
 
-No value of such a count is right for all scripts: some divide it by the number of samples that they
+A *part* is this machine's samples of a batch, and a *figure* is a count or a metric of them. No
+value of such a count is right for all scripts: some divide it by the number of samples that they
 have received, and others by the dataset's size. A Python number does not record its origin, so this
 module watches for reads of these values from tensors. It does so only during the first parts, and
 then removes its patches from `Tensor`. A loop that also counts its own samples gets no warning,
 unless whole_sizes.py finds a division by the size of the dataset or of a whole batch.
+
+These reads count as figures:
 
     after the backward pass    the size or the values of a tensor with a row for each sample,
                                or a sum over the samples that is no term of the loss
@@ -102,7 +105,10 @@ class _Watched:
 
 
 class FigureWatch:
-    """Watches the script's own loop for metrics of partial batches, and warns at most once."""
+    """Watches the script's own loop for metrics of partial batches, and warns at most once.
+
+    `StepSplitter` calls `part_begins`, `backward_ended` after each pass, and then `part_ends`.
+    """
 
     def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
         self._activity = activity
@@ -120,7 +126,7 @@ class FigureWatch:
         self._lengths: set[int] = set()
         self._sizes_read: dict[CodeType, tuple[int, str]] = {}
         self._counts: dict[str, int] = {}
-        self._finding = ""
+        self._finding = ""  # The start of the warning, once a figure was read.
         self._whole_sizes = WholeSizes()
         self._counts_own_samples = False
         self._has_summed_loss = False
@@ -194,7 +200,7 @@ class FigureWatch:
                 self._counts |= counts
 
     def _watch_sizes(self) -> None:
-        for watched in self._watched[: len(SIZES)]:
+        for watched in self._watched[: len(SIZES)]:  # `part_begins` puts the sizes first.
             watched.install()
 
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
@@ -230,6 +236,7 @@ class FigureWatch:
             self._counts_own_samples |= name in (*SIZES, "mean")
 
     def _is_count(self, name: str, scalar: Tensor) -> bool:
+        """Returns whether this use of a tensor reads a count or a sum over the part's samples."""
         if scalar.dim():
             self._has_detached |= name == "detach" and len(scalar) in self._lengths
             return False

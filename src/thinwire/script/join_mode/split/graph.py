@@ -61,11 +61,13 @@ def weights_of(node: Any) -> list[Any]:
     weights = []
     for operand in grad_operands(node):
         earlier = operand.node
+        # Go back through operations that have one operand and keep its size.
         for _ in range(MAX_HOPS):
             if len(earlier.next_functions) == 1 and earlier.next_functions[0][0] is not None:
                 # An embedding takes only its weight, too, but its result has another size.
                 is_same_size = prod(grad_operands(earlier)[0].shape) == prod(operand.shape)
                 earlier = grad_operands(earlier)[0].node if is_same_size else earlier
+        # Only a leaf's `AccumulateGrad` node has a `variable`.
         if hasattr(earlier, "variable") and earlier.variable.numel() > 1:
             weights.append(earlier.variable)
     return weights

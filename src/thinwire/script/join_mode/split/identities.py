@@ -1,4 +1,7 @@
-"""Names the terms of a loss consistently on all machines, since a part may lack some of them."""
+"""Names the terms of a loss consistently on all machines, since a part may lack some of them.
+
+A *term* is one sum or mean over samples, and a *part* is one machine's samples of a batch.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +51,15 @@ class TermNames:
             name = node.name()
             if name.startswith(SELECTIONS):
                 marks.add("selected")
-            elif name.startswith(("Slice", "Select")) and saved_in(node, "dim"):
+            elif name.startswith(("Slice", "Select")) and saved_in(node, "dim"):  # Not dim 0.
                 marks.add(f"column {saved_in(node, 'start') or saved_in(node, 'index') or 0}")
-        if isinstance(divisor, Tensor):
+        if isinstance(divisor, Tensor):  # Such as a mask's sum.
             counts_all = False
-        elif term.entries is None:
+        elif term.entries is None:  # A sum, which the script may divide by a Python number.
             counts_all = divisor % samples == 0
         else:
             counts_all = "selected" not in marks and operands[0].shape[0] % samples == 0
+        # `| 1` keeps the key from being 0, which marks padding when terms are sent.
         return TermId(zlib.crc32(repr(sorted(marks)).encode()) | 1, counts_all)
 
     def _layer_name(self, weight: Tensor) -> str:

@@ -19,7 +19,8 @@ WayOfLosses = Literal["none", "in frames", "by notes"]
 class OtherParts:
     """Queries the machines that compute the other parts of a step.
 
-    Each query costs a round trip, and blocks until all machines have reached it.
+    Each query costs a round trip, and blocks until all machines have reached it. Until `follow` is
+    called, and after `close`, queries return nothing.
 
     Attributes:
         group: a key that changes whenever the participating machines do; empty if there are no
@@ -70,6 +71,7 @@ class OtherParts:
         rows = self._swap(topic, [fraction, *numbers])
         for call in self.on_wait:
             call(REAL.monotonic() - start_time)
+        # Each row starts with its machine's fraction.
         # A machine that has read whole batches ahead has computed the other parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]
         return [row[1:] for row in counted]

@@ -38,8 +38,8 @@ def weight_in_mean(
 ) -> float | Tensor:
     """Returns a step's weight, which is divided among the machines if each computes all of it.
 
-    Residuals are scaled like the weights. If the weights of N machines added up to N steps, the
-    next split step would get N times the rounding error.
+    Residuals (what compression has left out) are scaled like these weights. If the weights of N
+    machines added up to N steps, the next split step would get N times the rounding error.
 
     Example:
         >>> weight_in_mean(6, [StepPart(1 / 8)], 8), weight_in_mean(48, [StepPart()], 8)

@@ -2,6 +2,9 @@
 
 `item()`, `float()`, `detach()`, `isnan()` and comparisons then query the other machines, so that
 all take the same branch. A loss that is read after the backward pass needs no query: see values.py.
+
+A *part* is this machine's samples or micro-batches of a step. Scalars are matched by the order of
+their reads, so all machines are assumed to read the same scalars in the same order.
 """
 
 from __future__ import annotations
@@ -53,6 +56,8 @@ def _is_called_by_library() -> bool:
 class LossReads:
     """Intercepts the loss scalars that a script reads during one part of a step.
 
+    `StepSplitter` calls `part_begins` for each part, and `pass_begins` before each backward pass.
+
     Args:
         other_parts: queries the machines that compute the other parts.
         present_part: returns this machine's current part and whether it counts toward the step, or
@@ -74,6 +79,7 @@ class LossReads:
         self._factors: list[float] = []
         self._may_feed_loss = False
         self._reads = 0
+        # Both are keyed by a read's number since the last backward pass or the part's start.
         self._earlier_values: defaultdict[int, list[float]] = defaultdict(list)
         self._divisors: defaultdict[int, LossDivisors] = defaultdict(
             partial(LossDivisors, names=names)
@@ -125,7 +131,10 @@ class LossReads:
             return method(scalar, *operands)
         present = self._present_part()
         # Micro-batches keep their own loss, which is what a single machine would test.
-        whole = self._whole_step_value(scalar) if present and present[0].shape else None
+        whole: float | None = None
+        if present:
+            part, _ = present
+            whole = self._whole_step_value(scalar) if part.shape else None
         return method(scalar if whole is None else torch.full_like(scalar, whole), *operands)
 
     def _whole_step_value(self, scalar: Tensor) -> float | None:
@@ -139,6 +148,7 @@ class LossReads:
         return whole
 
     def _query_whole_value(self, scalar: Tensor) -> float | None:
+        """Asks the other machines for a loss's value; None if the local value should be used."""
         may_ask = current_thread() is main_thread() and not (in_backward() or is_capturing())
         present = self._present_part() if may_ask and scalar.is_floating_point() else None
         if present is None or self._reads >= MAX_READS:
@@ -149,7 +159,7 @@ class LossReads:
         part, counts = present
         query = self._value_for_micro_batch if part.shape is None else self._value_for_batch
         self._reads += 1
-        return query(graph, scalar.data.item(), part, part.fraction * counts)
+        return query(graph, scalar.data.item(), part, part.fraction if counts else 0.0)
 
     def _value_for_batch(
         self, graph: LossGraph, value: float, part: StepPart, fraction: float

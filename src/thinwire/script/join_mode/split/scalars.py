@@ -1,7 +1,9 @@
 """Assembles a scalar of the whole batch from its parts, which may have different terms.
 
-The notes of all machines must have the same topic and length. Otherwise the step continues without
-notes, and a term that only some parts have could not be weighted in the backward pass.
+A *part* is one machine's samples of the batch, a *term* is one sum or mean over them, and a *note*
+is a list of numbers that the machines exchange. The notes of all machines must have the same topic
+and length. Otherwise the step continues without notes, and a term that only some parts have could
+not be weighted in the backward pass.
 """
 
 from __future__ import annotations
@@ -74,6 +76,7 @@ def whole_scalar(parts: Sequence[ScalarPart]) -> float | None:
 
 
 def _sum_of_terms(parts: Sequence[ScalarPart]) -> float:
+    """Returns the sum of the terms, each averaged over the parts with its divisors as weights."""
     if _have_same_terms(parts):
         values = zip(*(part.values for part in parts), strict=True)
         divisors = zip(*(part.loss.divisors for part in parts), strict=True)

@@ -1,7 +1,9 @@
 """Weights a part by the other parts' divisors, if its terms or passes have different divisors.
 
-A term's *divisor* is the count by which its sum is divided, such as the number of labelled tokens.
-Each term is scaled by this machine's share of that count over all machines.
+A *part* is one machine's samples of a batch, and a *term* is one sum or mean in its loss. A term's
+*divisor* is the count by which its sum is divided, such as the number of labelled tokens. Each term
+is scaled by this machine's share of that count over all machines. The machines exchange their
+divisors in *notes*, which are flat lists of numbers.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class LossPart(NamedTuple):
     @staticmethod
     def of(numbers: Sequence[float]) -> LossPart:
         """Decodes a note that `numbers` has produced."""
+        # After the sample count, each term has (key, counts_all, divisor). Padding has the key 0.
         starts = [n for n in range(1, len(numbers), 3) if numbers[n]]
         terms = [TermId(int(numbers[n]), bool(numbers[n + 1])) for n in starts]
         return LossPart(numbers[0], terms, [numbers[n + 2] for n in starts])
@@ -54,6 +57,7 @@ class DivisorShares:
     """Exchanges divisors to find this machine's share of each, unless one weight suffices.
 
     All machines see the same numbers, so they start and stop exchanging divisors in the same step.
+    Before each backward pass, `LossDivisors` calls `pass_begins` and then `scales`.
 
     Attributes:
         has_other_terms: whether the parts of a step have had different terms.
@@ -148,16 +152,21 @@ class DivisorShares:
         weight, share = self._weight
         if self.has_other_terms and are_ambiguous(parts):
             return weight, [1.0] * len(divisors)
+        # The mean over machines multiplies by `share`, so this leaves each term divisor / total.
         pairs = zip(local_part.divisors, totals, strict=True)
         return weight, [divisor / total / share if total else 0.0 for divisor, total in pairs]
 
     def _totals_of_same_terms(self, parts: Sequence[LossPart], by_divisor: bool) -> list[float]:
+        """Returns each term's total divisor, and records whether one weight would have sufficed."""
         rows = [[part.samples, *part.divisors] for part in parts]
         totals = [sum(column) for column in zip(*rows, strict=True)]
         keys = [{term.key for term in part.terms} for part in parts]
         # Each part may have another optional term, or the same term may read other experts.
-        self.is_ambiguous |= set() < set.intersection(*keys) < set.union(*keys)
-        usual = int(by_divisor and not self._accumulates)
+        common_keys = set.intersection(*keys)
+        if common_keys and common_keys != set.union(*keys):
+            self.is_ambiguous = True
+        # The column of the usual weight: 0 for the samples, and 1 for the first divisor.
+        usual = 1 if by_divisor and not self._accumulates else 0
         if all(_is_in_proportion(row, totals, usual) for row in rows):
             self._regular_passes += 1
         else:
@@ -178,6 +187,7 @@ def total_divisor(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
     matches = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
     total = sum(part.divisors[index] for part, index in matches)
     if matches and all(part.terms[index].counts_all for part, index in matches):
+        # The samples of the parts that lack the term belong to its divisor, too.
         total *= sum(part.samples for part in parts) / sum(part.samples for part, _ in matches)
     return total
 

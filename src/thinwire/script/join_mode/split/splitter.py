@@ -3,7 +3,7 @@
 The *cut* says whether a batch's samples or a step's micro-batches are divided. A *plan* gives each
 machine's share of them, and the *step sampler* assigns the items accordingly. A batch's *place* is
 its epoch and its index. A machine is *idle* if it has no share: its script still computes a small
-part, but that part does not count.
+part, but that part does not count. In an *elastic* run, machines may come and go.
 """
 
 from __future__ import annotations
@@ -89,6 +89,12 @@ class Loop(NamedTuple):
 class StepSplitter:
     """Tracks how one process splits its steps, and the parts that its script receives.
 
+    The calls for one step come in this order:
+
+        record                   before the script gets a part, from a loader or a window
+        look_at, backward_ended  before and after each backward pass
+        take_weight              once the step's passes are done
+
     Args:
         step_sampler: assigns this machine its part of each step.
         machines: the number of machines among which a step must be divisible.
@@ -98,9 +104,9 @@ class StepSplitter:
     Attributes:
         begins_whole: whether every machine computes its whole first step. The machines can then
             compare its result, and no part counts before the script's gradients were examined.
-        plain_steps: the number of steps that the current training took before it had rounds.
+        plain_steps: the steps that the current training took before its local steps began.
         whole_steps: decides which batches are left uncut, so that a whole step can be timed.
-        trainer: the loop of the trainer that has declared the training loader.
+        trainer: the loop of the `Trainer` or Lightning that has declared the training loader.
         accelerated: returns the script's own loop, as Accelerate sees it.
         parts: the most recent parts that the script has received.
         count: the total number of parts so far.
@@ -173,7 +179,7 @@ class StepSplitter:
         # The operations of each kind of loss that has been probed.
         self._probed_kinds: set[tuple[str, ...]] = set()
         self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
-        # The weights of the backward passes since the last `take_weight`.
+        # The weights of the backward passes since the last `take_weight`; None if unknown.
         self._weights: list[Divisor | None] = []
         self._keeps_batches = False
         self._searched_passes = 0
@@ -241,6 +247,7 @@ class StepSplitter:
             LOG.info("the machines split %s", cut.in_words)
 
     def _leave_to_one_machine(self, reason: str) -> None:
+        """Lets one machine take whole steps, since an elastic run cannot shard its data instead."""
         if self.one_machine is None:
             self.one_machine = for_one_machine(reason)
             self._has_warned = True
@@ -302,6 +309,7 @@ class StepSplitter:
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             self._weights.append(None)
             return
+        # Each pass of a step has its own cache, since the passes may have different losses.
         graph = LossGraph(loss, self._known_terms[min(len(self._weights), MAX_PROBED_LOSSES)])
         self._reads.pass_begins(graph)
         if not self.decision and self._searched_passes < SEARCHED_PASSES:
@@ -318,7 +326,8 @@ class StepSplitter:
         divisors = self._divisors
         divisors.has_ranks = local_ranks() > 1
         is_idle = self.is_idle
-        weighing = divisors.weigh(graph, samples, whole, not self._weights, not is_idle)
+        is_first_pass = not self._weights
+        weighing = divisors.weigh(graph, samples, whole, is_first_pass, counts=not is_idle)
         self._weights.append(weighing.divisor)
         self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
@@ -346,7 +355,7 @@ class StepSplitter:
             self.passes_of_batch += 1
 
     def take_terms(self) -> int:
-        """Returns `BatchLabel.terms` for the backward passes since the last call."""
+        """Returns the number of loss terms since the last call whose divisors stayed local."""
         return self._divisors.shares.take_terms()
 
     def terms_have_differed(self) -> None:
@@ -365,7 +374,7 @@ class StepSplitter:
         means = self.losses.means()
         divisor = self._weights[-1] if self._weights else None
         weight = float(part.weight if divisor is None else divisor)
-        fraction = part.fraction * (not self.is_idle)
+        fraction = 0.0 if self.is_idle else part.fraction
         rows = self.other_parts.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
         if rows:
             weights, *columns = zip(*rows, strict=True)
@@ -414,7 +423,7 @@ class StepSplitter:
     def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
         """Averages a trainer's metrics over the machines; returns {} if they cannot be queried."""
         names = sorted(metrics)
-        fraction = self.parts[-1].fraction * (not self.is_idle)
+        fraction = 0.0 if self.is_idle else self.parts[-1].fraction
         numbers = [fraction, *(metrics[name] for name in names)]
         rows = self.other_parts.rows(f"metrics {names}", numbers, fraction)
         if not rows:
@@ -461,6 +470,7 @@ class StepSplitter:
             self._watch_carried_state(part)
 
     def _watch_carried_state(self, part: StepPart) -> None:
+        """Tells the check for hidden states that span batches which rows this machine now has."""
         if self._carried.is_watching:
             self._carried.batch_begins(self._activity.models)
             self._is_watching_model = True

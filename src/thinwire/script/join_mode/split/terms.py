@@ -97,7 +97,8 @@ class LossGraph:
                 # numbers.
                 is_apart = IS_LOSS_SCALE in node.metadata or place in places.values()
                 places[node] = -1 - index if is_apart else place
-            place += not _depends_on_precision(node)
+            if not _depends_on_precision(node):
+                place += 1
         return places
 
     @cached_property
@@ -116,6 +117,7 @@ class LossGraph:
         return bool(self.of_samples) or any(Output(node).shape == () for node in opaque)
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
+        """Yields the terms that lead to `node`; `factors` lie between that node and the loss."""
         if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
             return
         self.scalars.append(node)
@@ -127,12 +129,13 @@ class LossGraph:
             for operand in operands:
                 yield from self._terms(operand.node, factors)
         elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
+            # A reduction of a few elements may only add up terms, as in `stack(losses).sum()`.
             may_hold_terms = reduction is None and prod(operands[0].shape) <= MAX_TERMS
             scalar_count = len(self.scalars)
             if may_hold_terms and (inner := list(self._terms(operands[0].node, factors))):
                 yield from inner
                 return
-            del self.scalars[scalar_count:]
+            del self.scalars[scalar_count:]  # Undo that search.
             if _reduces_first_dimension(node, operands[0]):
                 yield _new_term(node, operands[0], factors)
 
@@ -154,12 +157,12 @@ def _op_name(node: Any) -> str:
 
 @lru_cache(1024)
 def _operation_in(name: str) -> str:
-    return name.rpartition("::")[2].partition("Backward")[0]
+    return name.rpartition("::")[2].partition("Backward")[0]  # "MulBackward0" gives "Mul".
 
 
 def _reduces_first_dimension(node: Any, operand: Output) -> bool:
     rank = len(operand.shape)
-    # Autograd shows a negative dimension as an unsigned number.
+    # Autograd shows a negative dimension as an unsigned 64-bit number, so restore its sign.
     dims = [(dim + (1 << 63)) % (1 << 64) - (1 << 63) for dim in saved_in(node, "dim") or [0]]
     return rank > 0 and any(dim % rank == 0 for dim in dims)
 
@@ -187,7 +190,7 @@ def _constant_operand(node: Any) -> Any:
     name = _op_name(node)
     if name not in ("Mul", "Div") or len(grad_operands(node)) != 1:
         return None
-    if node.next_functions[0][0] is not None:
+    if node.next_functions[0][0] is not None:  # The left operand has the gradient.
         return saved_in(node, "other")
     return saved_in(node, "self") if name == "Mul" else None
 
@@ -207,7 +210,9 @@ def scalar_factor(node: Any) -> Sequence[Factor]:
 def _was_number(value: Tensor) -> bool:
     """Returns whether a tensor wraps a Python number, which never determines a result's dtype."""
     narrow = torch.float16 if value.is_floating_point() else torch.int8
-    return value.dtype != narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
+    if value.dtype == narrow:
+        return False
+    return narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
 
 
 def shape_before_mask(term: Term) -> tuple[int, ...]:

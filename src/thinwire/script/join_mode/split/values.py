@@ -26,6 +26,9 @@ SEARCHED_FRAMES = 3
 class LossValues:
     """The scalars of one step's losses, keyed by their numbers from `LossGraph.places`.
 
+    Call `add` before each backward pass. After the last one, average `means` over the machines,
+    pass the result to `write`, and call `clear`.
+
     Attributes:
         passes: the number of backward passes that the step has had.
     """

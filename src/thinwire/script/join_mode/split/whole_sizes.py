@@ -73,6 +73,7 @@ class _Divisions:
         )
 
     def _has_whole_size(self, expression: ast.expr, seen: tuple[str, ...] = ()) -> bool:
+        """Returns whether an expression has a whole size, also through the assignments to it."""
         for node in ast.walk(expression):
             if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript | ast.Constant):
                 continue

@@ -12,6 +12,8 @@ from thinwire.coordination.plans.timer import MIN_STEPS
 class WholeSteps:
     """Decides which batches of one process stay whole.
 
+    After `first_step_ends`, `takes_whole` is asked once for each batch that is about to be loaded.
+
     Attributes:
         seconds: the duration of a whole step, as measured under an earlier kind of steps; 0 if it
             has not been measured.
@@ -60,6 +62,7 @@ class WholeSteps:
         return not cut and whole > 0
 
     def _first_counts(self, read_ahead: int, ranks: int) -> tuple[int, int]:
+        """Returns how many of a loader's next batches are cut, and how many then stay whole."""
         batches_of_step = self._batches_of_step * ranks
         # A step that mixes whole and cut batches would count the whole batches twice.
         rest_of_step = -read_ahead % batches_of_step

@@ -1,4 +1,8 @@
-"""Measures the time and the memory that synchronous steps need on the device that trains."""
+"""Measures the time and the memory that synchronous steps need on the device that trains.
+
+A *width* is the number of bits per gradient entry, and `LADDER` lists those that a run may use. A
+*body* is one compressed gradient bucket.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +65,7 @@ def coding_seconds(
 
 
 def _time_exchange(mean: GradientMean, bits: float) -> float:
+    """Times one step's coding for two machines. This machine's own body stands for the other's."""
     start_time = REAL.monotonic()
     own_bodies = [mean.encode(bucket, bits, 1.0) for bucket in range(len(mean.buckets))]
     mean.begin_writing((), counts=True)
@@ -69,6 +74,6 @@ def _time_exchange(mean: GradientMean, bits: float) -> float:
         sent = own.on_host()
         assert sent is not None
         received = Body.unpacked(sent.packed(), codec.blocks, codec.bits)
-        mean.apply(bucket, [own, received], bits, 1.0, MeanScaling(0.5))
+        mean.apply(bucket, [own, received], bits, 1.0, MeanScaling(0.5))  # The mean of the two.
     wait_for_device(mean.params[0].device)
     return REAL.monotonic() - start_time

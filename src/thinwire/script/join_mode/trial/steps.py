@@ -1,9 +1,10 @@
 """Times a script's whole steps and their parts for `thinwire plan`, and then ends the script.
 
-The script trains alone, but under plans that give it only a part of each step. The sizes take
-turns, so that a job or a machine whose speed drifts affects all of them alike. Then a few whole
-steps with compressed gradients show how few bits the job tolerates. The model is thrown away, and
-so is everything that the script writes.
+The script trains alone, but under plans (the machines' shares) that give it only a part of each
+step. A *size* is the fraction of a step that it computes. The sizes take turns, so that a job or a
+machine whose speed drifts affects all of them alike. Then the *rehearsal*, a few whole steps with
+compressed gradients, shows how few bits the job tolerates. The model is thrown away, and so is
+everything that the script writes.
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ def held_output() -> HeldOutput | None:
 
 
 def _write(result: TrialResult) -> None:
-    if own_ranks()[0] == 0:
+    rank, _ = own_ranks()
+    if rank == 0:
         Path(os.environ[VARIABLE]).write_text(result.text)
 
 
@@ -120,8 +122,10 @@ class Trial:
         optimizer.register_step_post_hook(never_compiled(self._step_ends))
 
     def _step_ends(self, optimizer: Optimizer, *_: Any) -> None:
+        """Runs after each optimizer step: times it or rehearses, as the first rank decides."""
         if self._rehearsal is not None:
-            self._rehearsed_steps += optimizer is self._optimizers[0]
+            if optimizer is self._optimizers[0]:
+                self._rehearsed_steps += 1
             if of_first_rank(self._has_rehearsed, *own_ranks()):
                 end_trial(self._result())
             return
@@ -148,7 +152,9 @@ class Trial:
         return self._rehearsed_steps >= (MIN_REHEARSED_STEPS if is_over else MAX_REHEARSED_STEPS)
 
     def _time_step(self) -> None:
+        """Records the step's time under its size, unless it warms up or includes an evaluation."""
         splitter = self._data.splitter
+        # The parts since the last step, or the newest part if there were none.
         parts = list(splitter.parts)[min(-1, self._seen_parts - splitter.count) :]
         self._seen_parts = splitter.count
         fraction = statistics.mean(part.fraction for part in parts)
@@ -161,11 +167,13 @@ class Trial:
         self._eval_forwards = eval_forwards
 
     def _choose_size(self) -> None:
+        """Moves on to the next number of machines, after every `STEPS_OF_TURN` steps."""
         step_sampler = self._data.step_sampler
         is_due = self._steps >= WARM_UP_STEPS and (self._steps - WARM_UP_STEPS) % STEPS_OF_TURN == 0
         if not (is_due and self._data.splits_steps and step_sampler.plans):
             return
         capacity = max(1, step_sampler.cut.capacity)
+        # At most `capacity` machines can share a step. Skip counts that would repeat that split.
         count = next(count for count in self._counts if count < 2 * capacity)
         self._split_among(min(count, capacity))
 

@@ -2,6 +2,9 @@
 
 During training each machine needs its own random numbers, for dropout and augmentation. At all
 other times the machines need the same ones, so that dataset splits and initial weights are equal.
+
+A *sweep* is one iteration over a loader, and a *stream* is an `IterableDataset`. The `on_*` methods
+are called as the script fetches batches, runs backward passes, and steps.
 """
 
 from __future__ import annotations
@@ -47,7 +50,8 @@ class SavedPosition(NamedTuple):
 
     Args:
         epochs: the number of training sweeps that had begun, not counting unfinished ones.
-        head: for an unfinished stream, the checksum of the first batch of its latest group.
+        head: for an unfinished stream, the checksum of the first batch of its latest group, which
+            is a run of consecutive batches that the machines divide.
         fetches: the number of batches that the unfinished sweep had yielded.
         seed: torch's seed if the per-machine RNG state was active; otherwise 0.
         machines: the number of machines that the data was sharded over; 0 if unsharded or unknown.
@@ -147,6 +151,7 @@ class Activity:
         torch_seed_changed = self._script_seeds[:1] != [torch_seed]
         seeds = [torch_seed]
         for index, generator in enumerate(HOST_RNGS[1:], start=1):
+            # The state counts only if it was just seeded, or if torch's seed has changed.
             if torch_seed_changed or generator.seed_marker() is not None:
                 seeds.append(derive_seed(generator.state_bytes()))
             else:

@@ -13,7 +13,7 @@ SEED_HINT = (
 def as_option(option: str) -> str:
     """Returns instructions for passing an option that controls how machines divide their data."""
     options = command_options().get("join", {})
-    if options.get("elastic"):
+    if options.get("elastic"):  # Machines may come and go, but such an option needs a fixed number.
         return f"--machines 2 {option} on the first machine"
     if options.get("awaits_all"):
         return f"{option} on the first machine"

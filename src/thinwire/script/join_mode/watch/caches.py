@@ -28,6 +28,7 @@ def cache_in_loop(batches: int) -> str:
 
 
 def _read_by_position(loop: ast.For) -> Iterator[ast.expr]:
+    """Yields what a loop zips, and what it indexes with the counter of its `enumerate`."""
     calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
     counter = ast.unparse(getattr(loop.target, "elts", [loop.target])[0])
     items = [node for node in ast.walk(loop) if isinstance(node, ast.Subscript)]

@@ -193,6 +193,7 @@ def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
         return []
     half = len(indices)
     columns = (list(column) for column in zip(*rows, strict=False))
+    # A column has one field's values from the first load, and then from the second.
     return [values[:half] if values[:half] == values[half:] else None for values in columns]
 
 

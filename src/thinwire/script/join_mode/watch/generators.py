@@ -2,6 +2,8 @@
 
 The shared state is seeded from the script's seeds and its epoch. So it is equal on all machines,
 however many random numbers each has consumed before, and also after a resume.
+
+`Activity` calls `to_per_machine` when the script trains, and `to_shared` when it stops training.
 """
 
 from __future__ import annotations
@@ -72,13 +74,13 @@ def _torch_rng(name: str, generator: torch.Generator) -> GlobalRNG:
 def _numpy_seed_marker() -> object:
     state: Any = np.random.get_state(legacy=False)["state"]
     first, second = map(int, state.get("key", (0, 0))[:2])
-    second_after_seeding = (MT19937_INIT_MULTIPLIER * (first ^ first >> 30) + 1) % 2**32
+    second_after_seeding = (MT19937_INIT_MULTIPLIER * (first ^ (first >> 30)) + 1) % 2**32
     return second if second == second_after_seeding else None
 
 
 def _python_seed_marker() -> object:
-    words = random.getstate()[1]
-    is_just_seeded = words[0] == 1 << 31
+    words = random.getstate()[1]  # The state is (version, words, next Gaussian).
+    is_just_seeded = words[0] == 1 << 31  # Seeding always sets the first word to this.
     return words[1] if is_just_seeded else None
 
 

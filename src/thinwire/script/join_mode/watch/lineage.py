@@ -28,9 +28,9 @@ def name_of_process() -> str:
     name = os.environ.get("RANK") or "0"
     pid, inherited, parent = json.loads(os.environ.get(PARENT, "[0, null, null]"))
     spawned = multiprocessing.current_process().name
-    if spawned != "MainProcess":
+    if spawned != "MainProcess":  # `multiprocessing` has numbered this process already.
         name = f"{name}/{spawned}" if os.environ.get("RANK") else spawned
-    elif inherited == variables:
+    elif inherited == variables:  # Not a new rank, but a helper or the ancestor itself.
         name = parent if pid == os.getpid() else f"{parent}/{_helper_index(pid)}"
     if not any(Path(word).name in LAUNCHERS for word in sys.orig_argv[:3]):
         os.environ[PARENT] = json.dumps([os.getpid(), variables, name])
@@ -42,6 +42,6 @@ def _helper_index(parent: int) -> int:
     channel = launcher_channel()
     if channel is not None:
         with suppress(OSError), open(channel.folder / f"helpers.{parent}", "ab", 0) as file:
-            file.write(b".")
+            file.write(b".")  # Each helper appends one byte, so the offset is its number.
             return file.tell()
     return os.getpid()

@@ -1,7 +1,9 @@
 """Decides whether a loader feeds training, and checks that against what the script does next.
 
 A script asks for a loader's length, and fetches a first batch, before its purpose can be observed.
-Only a trainer declares which loader trains. In any other script there are two heuristics:
+A *sweep* is one iteration over a loader. If it is *sharded*, each machine gets only some batches.
+Only a *trainer* (Hugging Face's `Trainer` or Lightning) declares which loader trains. In any other
+script there are two heuristics:
 
     length   sharded if the loader has fed training, or is likely to; see `_is_likely_to_train`
     a sweep  expected to train if the same source line has fed training before, or if its loop
@@ -127,6 +129,9 @@ class LoaderRole:
 class LoaderRoles:
     """Keeps the roles of this process's loaders, and guesses which of them feed training.
 
+    `should_shard_length` guesses at `len(loader)`, and `expects_training` at `iter(loader)`. Later,
+    `record_training_sweep` or `record_eval_sweep` checks the guesses against what has happened.
+
     Attributes:
         declared_accumulation: while a trainer sets up its training loader, its batches per step;
             otherwise 0.
@@ -244,7 +249,7 @@ class LoaderRoles:
         if not role.shuffles or role.trains is False:
             return is_largest and activity.has_new_optimizer
 
-        # A shuffling loader that was never read needs any two of three signs.
+        # A shuffling loader that was never read needs two of: largest, new, model in train mode.
         is_new = activity.has_new_optimizer or role.created_at_step == activity.counts.steps
         is_in_train_mode = not activity.is_evaluating
         if is_largest:
@@ -378,6 +383,7 @@ class LoaderRoles:
         role.sweep_trained[stack] = False
         # A generator or a progress bar may lie between the loader and the function that reads it.
         readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
+        # `[1:]` drops the reading function, so that any of its lines matches later.
         role.last_eval_sweep = steps, _call_stack(readers)[1:]
         for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
             was_for_this_sweep = _is_next_to_eval_sweep(role, asked_at_step, length_stack)
@@ -413,6 +419,7 @@ def _is_next_to_eval_sweep(role: LoaderRole, steps: int, stack: CallStack) -> bo
     eval_step, callers = role.last_eval_sweep
     if eval_step != steps:
         return False
+    # Stacks are innermost first, so the callers must be the end of this one.
     return len(stack) > len(callers) and stack[len(stack) - len(callers) :] == callers
 
 
@@ -435,6 +442,7 @@ def local_ranks() -> int:
 def is_read_by_trainer() -> bool:
     """Returns False if the script reads a trainer's loader itself, as to compute its mean."""
     frames = _script_frames()
+    # `Trainer` fetches its batches in this method, which a script may override.
     if any(frame.f_code.co_name == "get_batch_samples" for frame in frames):
         return True
     return any(package_of(frame) in TRAINER_PACKAGES for frame in frames[:1])

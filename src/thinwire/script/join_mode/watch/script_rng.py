@@ -5,6 +5,7 @@
     steps with other machines   each machine uses its own state, as in generators.py
     between those steps         the script's state continues, for each RNG that the steps do not use
 
+Steps are *split* if all machines read the same batches, and each computes a part of every step.
 A machine that joins late cannot compute the script's state, since it has not generated the random
 numbers of the earlier steps. So at the start and the end of each epoch, all machines adopt the
 state of the first machine to reach that point.
@@ -114,6 +115,13 @@ class ScriptRNG:
         return IsolatedRNGState(seeds, states, partial(self._advance, dict(enumerate(states))))
 
     def _advance(self, before: dict[int, object], after: States) -> None:
+        """Moves the script's state on, for each RNG that a sampler has just drawn from.
+
+        Args:
+            before: the sampler's previous state of each RNG that the script still follows, by its
+                index in `HOST_RNGS`. It is updated in place.
+            after: the sampler's current states.
+        """
         for index in [n for n, state in before.items() if not is_same_state(state, after[n])]:
             states = self._states()
             if is_same_state(states[index], before.pop(index)):
@@ -123,6 +131,7 @@ class ScriptRNG:
             self._set_states(states)
 
     def _states(self) -> States:
+        """Returns the script's own states, whether they are active or saved."""
         return list(self._script_states) if self._switcher.is_per_machine else host_states()
 
     def _set_states(self, states: States) -> None:

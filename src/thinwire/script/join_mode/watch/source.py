@@ -65,6 +65,7 @@ class SourceReader:
         self.start_state: dict[str, Any] = {}
         self.stateful_iterator: Any = None
         self._opened: Any = None
+        # The value of `_batches` at the last read. If it is unchanged, the source has begun.
         self._read_from: object = None
         self._batches: Iterator[Any] | None = None
 
@@ -137,12 +138,14 @@ class SourceReader:
             if start_state["states"] == [None, None]:
                 # A stateless sampler starts over, so skip the batches that were saved.
                 list(islice(batches, SAVED_HEAD_BATCHES))
+            # Read one batch now, so that a lazy sampler starts under this RNG state.
             self._batches = chain(start_state["head"], list(islice(batches, 1)), batches)
 
     def count_repeats(self) -> int:
         """Returns how many times in a row a stream yields its next batch, without consuming any."""
         head: list[Any] = []
         digests: set[int] = set()
+        # Read until a batch differs. The digest 0 means that a batch cannot be compared.
         while len(digests) < 2 and 0 not in digests and len(head) <= MAX_REPEATS:
             if not (read := self(1)):
                 break
@@ -187,9 +190,11 @@ def draw_epoch(loader: Any, to_its_end: bool) -> None:
         loader: any `DataLoader`.
         to_its_end: whether the loader's consumer would ask for a batch after the last one.
     """
+    # Each new iterator of a loader draws a base seed for its workers.
     if loader.generator is not None and not loader.persistent_workers:
         seed_of_workers = torch.empty((), dtype=torch.int64, device=loader.generator.device)
         seed_of_workers.random_(generator=loader.generator)
     if not isinstance(loader.dataset, IterableDataset):
         source = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        deque(islice(source, len(source) + to_its_end), maxlen=0)
+        extra_request = 1 if to_its_end else 0  # It runs a generator's code after its last yield.
+        deque(islice(source, len(source) + extra_request), maxlen=0)
