@@ -20,7 +20,9 @@
     signalled.123   that process's own signal handler has been called
     error.123       the error with which that process ended
 
-Only the launcher writes and reads heartbeats in the run's store, so rounds carry no heartbeats.
+The *launcher* is the machine's `thinwire run` process. A *flag* is one of these files, which may
+hold a text. A *heartbeat* is the status that a launcher publishes in the run's store. Only
+launchers write and read heartbeats, so *rounds*, the exchanges of model updates, carry none.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ FIRST_STEP = "first_step"
 BEGUN = "begun"
 TRAINED = "trained"
 STATUS_BYTES = 3072
+"""The status is padded to this size, so that a write in place covers the previous status."""
 TransferKind = Literal[
     "model", "frozen", "rounds", "send", "receive", "store", "store frozen", "state", "stream"
 ]
@@ -141,7 +144,7 @@ class CompressionStatus(NamedTuple):
     """What compression has done to a training with synchronous steps.
 
     Args:
-        steps: the number of steps at each width, the widest first.
+        steps: the number of steps at each width (bits per gradient element), the widest first.
         cost: the estimated share of the loss that compression has cost; None if it is unknown.
     """
 
@@ -149,7 +152,7 @@ class CompressionStatus(NamedTuple):
     cost: float | None = None
 
     def numbers(self) -> list[float]:
-        """Returns the flat list that `of` parses; it is empty before the first step."""
+        """Returns [cost or -1, width, steps, width, steps, ...]; [] before the first step."""
         pairs = [number for pair in self.steps.items() for number in pair]
         return [-1.0 if self.cost is None else round(self.cost, 5), *pairs] if pairs else []
 
@@ -179,6 +182,8 @@ class CompressionStatus(NamedTuple):
 
 class Peer(NamedTuple):
     """The parts of another machine's heartbeat that the rounds need.
+
+    A *phase* is a part of one optimizer's training, with its own folder in the run's store.
 
     Args:
         state: what the machine is doing.
@@ -444,6 +449,7 @@ class FolderChannel(Channel):
     def report(self, status: Status) -> None:
         # One write in place, since this is called many times a second.
         with suppress(OSError):
+            # Reopen the file if someone has removed it.
             if self._status_file is not None and not os.fstat(self._status_file).st_nlink:
                 os.close(self._status_file)
                 self._status_file = None

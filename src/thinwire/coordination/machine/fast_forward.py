@@ -1,6 +1,10 @@
 """Lists the files that a script writes while it fast-forwards, for its launcher to clean up.
 
-Each entry is a flag of the channel, so it survives if the script is killed, and is cheap to add.
+A late script *fast-forwards*: it runs the steps that the run has already taken, without training.
+What it saves meanwhile is not a *true* file, since the weights are not those of that step.
+
+Each entry is a small file in the folder that the script shares with its launcher (the `Channel`),
+so it survives if the script is killed, and is cheap to add.
 See sync/common/held_output.py and cli/join/fast_forward.py.
 """
 

@@ -19,8 +19,8 @@ class MachineId:
     Args:
         machine: this machine's number.
         machines: the number of machines in the run; for an elastic run, the maximum number.
-        incarnation: the number by which the launcher identifies this start of the machine.
-        listens: whether this machine is the listener.
+        incarnation: a number that identifies this start of the machine; a restart gets another.
+        listens: whether this machine is the listener, which serves the run's store to the others.
         is_elastic: whether the run assigns numbers to its machines as they arrive.
         awaits_all: whether a new run fails instead of beginning without some of its machines.
         skips_failed: whether such a run still begins without a machine that has failed.

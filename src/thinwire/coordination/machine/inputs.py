@@ -61,7 +61,7 @@ def report_inputs(channel: Channel, has_resumed: bool) -> None:
     for path in dict.fromkeys(map(str, paths)):
         if stamped < MAX_STAMPED and (stamp := stamp_of(path)):
             stamps[path] = stamp
-            stamped += int(stamp.partition(" ")[0])
+            stamped += int(stamp.partition(" ")[0])  # A stamp begins with its number of files.
     variables = [name for name in variables_in(modules) if _may_change_training(name, paths)]
     channel.mark(f"{INPUTS}.{os.getpid()}", json.dumps(Inputs(stamps, variables, has_resumed)))
 
@@ -94,6 +94,7 @@ def stamp_of(path: str) -> str:
 
 
 def _may_change_training(variable: str, inputs: Sequence[Path]) -> bool:
+    """Judges a variable that holds a path by whether inputs lie there, and others by their name."""
     value = os.environ.get(variable, "")
     if os.path.exists(value):
         return any(path.is_relative_to(os.path.abspath(value)) for path in inputs)
@@ -132,6 +133,7 @@ def named_files(arguments: Sequence[str]) -> dict[str, Path]:
 def read_files() -> list[Path]:
     """Returns the files and folders that this process has read and not written. Ends the record."""
     startup = sys.modules.get("thinwire_startup")
+    # For each path, whether it was opened for writing.
     opened: dict[str, bool] = {} if startup is None else startup.OpenedFiles.take()
     with suppress(psutil.Error, OSError):
         for file in psutil.Process().open_files():

@@ -23,6 +23,7 @@ _SHARED_NAME = re.compile(
     r"drop|^(?!local|node|machine).*rank|(out|output|log|node).?(dim|size|feat|chan|len|std|scale)"
     r"|(dim|num|n).?(out|node)",
 )
+"""Matches settings of the model that contain a local word, such as `lora_rank` and `out_dim`."""
 _LOCAL_NAME = re.compile(
     r"o|j|half|((run|exp|experiment|job).?)?(name|id)|(.*(hf|hub|api).)?(token|key)"
 )
@@ -41,10 +42,11 @@ def is_local_setting(name: str) -> bool:
         >>> [is_local_setting(name) for name in ("--lr", "lora_rank", "drop_path", "out_dim")]
         [False, False, False, False]
     """
+    # Split at punctuation and at camelCase boundaries.
     words = [word.lower() for word in re.findall(r"[A-Z]+\d*(?![a-z])|[A-Z]?[a-z]+\d*", name)]
     phrase = "_".join(words)
     if phrase == "rank" or _SHARED_NAME.search(phrase):
-        return name == "RANK"
+        return name == "RANK"  # That is torchrun's variable, whereas `--rank` may be LoRA's.
     return not LOCAL_WORDS.isdisjoint(words) or _LOCAL_NAME.fullmatch(phrase) is not None
 
 

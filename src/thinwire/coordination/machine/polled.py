@@ -40,7 +40,7 @@ class PolledChannel(FolderChannel):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
-        self._polling_process: int | None = None
+        self._polling_process: int | None = None  # A process ID; None before `start`, 0 if closed.
         self._lock = RLock()  # A signal's handler sets flags, too.
         self._is_closed = Event()
         self._unwritten: deque[Status] = deque(maxlen=1)
@@ -109,12 +109,13 @@ class PolledChannel(FolderChannel):
         changed_at = REAL.monotonic()
         interval = POLL_SECONDS
         while not REAL.wait(self._is_closed, interval):
-            before = self._snapshot._replace(traffic=(0, 0))
+            before = self._snapshot._replace(traffic=(0, 0))  # Traffic does not count as a change.
             self._refresh()
             now = REAL.monotonic()
             if self._snapshot._replace(traffic=(0, 0)) != before:
                 changed_at = now
-            is_waiting = 0 < self._waits_since < now - POLL_SECONDS
+            # `_waits_since` is 0 unless the script waits for other machines.
+            is_waiting = self._waits_since > 0 and now - POLL_SECONDS > self._waits_since
             is_steady = now - changed_at > SETTLING_SECONDS and not is_waiting
             interval = STEADY_POLL_SECONDS if is_steady else POLL_SECONDS
 

@@ -111,7 +111,8 @@ class Program(NamedTuple):
 def in_words(differences: Sequence[str]) -> str:
     """Joins the first of some differences into one phrase."""
     rest = len(differences) - MAX_NAMED
-    return "; ".join([*differences[:MAX_NAMED], *[f"and {rest} more"] * (rest > 0)])
+    ending = [f"and {rest} more"] if rest > 0 else []
+    return "; ".join([*differences[:MAX_NAMED], *ending])
 
 
 @cache
@@ -125,6 +126,7 @@ def own_program() -> Program:
         if (content := _read(file)) is None:
             continue
         lines = (line.rstrip() for line in content.splitlines())
+        # Skips comment lines, and also blank lines, since b"" is in every bytes object.
         checksums = [_checksum([line for line in lines if line.lstrip()[:1] not in b"#"])]
         parsed_bytes += len(content)
         if parsed_bytes <= MAX_PARSED_BYTES:
@@ -146,7 +148,7 @@ def own_program() -> Program:
 def _file_of_module(name: str, file: Path) -> str:
     if name == "__main__":
         return "the script"
-    parts = name.split(".") + ["__init__"] * (file.stem == "__init__")
+    parts = name.split(".") + (["__init__"] if file.stem == "__init__" else [])
     return "/".join(parts) + ".py"
 
 
@@ -177,7 +179,7 @@ def arguments_in(words: Sequence[str]) -> dict[str, str]:
             is_kept = option or _NUMBER.fullmatch(word) or _names_file(word)
             value = word if is_kept else word.rstrip(digits)
             values.setdefault(option or f"argument {next(positions)}", []).append(value)
-        elif match[2] is None:
+        elif match[2] is None:  # An option without "=", to which the following words belong.
             option = match[1]
             values.setdefault(option, [])
         else:
@@ -250,6 +252,7 @@ def _parsed(content: bytes, suffix: str) -> object:
 
 
 def _shared_settings(value: Any) -> object:
+    """Returns nested data without its local settings, and with "" for each local value."""
     if isinstance(value, Mapping):
         return [
             (key, _shared_settings(item))
@@ -265,7 +268,8 @@ def _tokens_of(node: Any) -> Iterator[object]:
     """Yields a syntax tree without its docstrings, in a form that all versions of Python share."""
     if isinstance(node, list):
         tokens = [token for item in node for token in _tokens_of(item)]
-        yield from [*tokens, "end"] * bool(tokens)
+        if tokens:  # An empty list adds nothing, since newer versions have more list fields.
+            yield from [*tokens, "end"]
     elif isinstance(node, ast.Constant):
         if node.value != "":  # Some versions end an f-string's format with an empty string.
             yield ascii(_shared_settings(node.value))

@@ -28,7 +28,7 @@ class TrialResult(NamedTuple):
         capacity: the most machines that can share a step.
         why_alone: why steps cannot be split; "" if they can.
         why_local: why the script needs local steps; "" if it can take synchronous steps.
-        coding: pairs of a width, and the seconds for which a machine compresses in each step.
+        coding: pairs of the bits per gradient element, and the seconds per step spent compressing.
         ranks: the number of ranks on this machine.
         device: the type of the device that trains.
         needed_bytes, free_bytes: the memory that thinwire adds on that device, and what is free.

@@ -1,4 +1,9 @@
-"""Decides, at an optimizer's first split step, which other machines it begins with, if any."""
+"""Decides, at an optimizer's first split step, which other machines it begins with, if any.
+
+A step is *split* if each machine computes a part of its gradient. `Peers` are the other machines'
+heartbeats, which this machine's launcher (`thinwire run`) passes on through the `Channel`.
+A `StoreCoroutine` yields requests to a driver, which answers a `Pause` with the time after it.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,8 @@ NO_MODEL_YET = "it has not shared its model yet. If that takes more than one ste
 @dataclass(frozen=True)
 class Arrival:
     """The waits and decisions of one optimizer that is joining a run.
+
+    Callers run `await_first_machine` if needed, report that they train, and run `first_members`.
 
     Args:
         identity: this machine's identity.
@@ -83,7 +90,8 @@ class Arrival:
         peers = self.channel.view().peers
         partner_machines = partners(peers, self.folder)
         if is_new and not partner_machines and not (yield from self.has_run()):
-            # With a later optimizer, this machine already has a model, and may finish training too.
+            # Only the first optimizer has the folder "". With a later optimizer, this machine
+            # already has a model, and may finish training too.
             if awaits_models and not self.folder:
                 refuse_after_end(peers)
             return []
@@ -110,6 +118,7 @@ class Arrival:
     def _wait(
         self, awaited: Callable[[Peers], list[int]], timeout: float, reason: str
     ) -> StoreCoroutine[None]:
+        """Polls until `awaited` returns no machines or the time is up; logs a long wait once."""
         start_time = yield from now()
         reminder = FIRST_REMINDER
         while machines := awaited(self.channel.view().peers):
@@ -136,7 +145,7 @@ def await_earlier_machines(machine: int, channel: Channel, reason: str) -> Store
     """
 
     def earlier(peers: Peers) -> StoreCoroutine[list[int]]:
-        yield from ()
+        yield from ()  # `stand_by` needs a generator.
         active = [m for m, peer in peers.items() if peer.state in (*RUNNING, "stopping")]
         return [m for m in active if m < machine]
 

@@ -4,6 +4,8 @@
 
 A checkpoint records its origin: the seed of the run that trained it from the start. A run that
 begins from a checkpoint inherits that origin. The lowest-numbered machine defines the run's origin.
+
+A `StoreCoroutine` yields requests such as `Names` and `Get`, and a driver sends back the answers.
 """
 
 from __future__ import annotations
@@ -77,15 +79,18 @@ class OriginCheck:
         is_foreign = origin.name not in ("", name_of_run(self.seed))
         stored = yield from self._read(awaits_first=may_wait and (is_foreign or origin.is_plain))
         if not stored and (yield Names("states")):
-            # An earlier release may have left out the name.
+            # The run has a stored state but no origins, so an earlier release has begun it. That
+            # release may have left out the name.
             origin = origin._replace(is_plain=True)
         # A machine that has been the run's only machine so far may change the origin.
         is_first = all(machine > self.machine for machine in stored) or {*stored} == {self.machine}
         names = [] if is_first else [other_origin.name for other_origin in stored.values()]
         if (is_first or is_foreign) and (name_in_rounds := self.name_in_rounds()) is not None:
             names.insert(0, name_in_rounds)
-        is_from_other_run = is_foreign and bool(names) and not {"", origin.name} & {*names}
-        # A script may save its optimizer in a way that drops the origin, and resume from that.
+        may_match = "" in names or origin.name in names  # "" is an unknown origin.
+        is_from_other_run = is_foreign and bool(names) and not may_match
+        # A script may save its optimizer in a way that drops the origin, and resume from that. So a
+        # plain checkpoint is refused only on a new machine, and if no other machine has one.
         is_new = not is_first and self.machine not in stored
         is_only_plain = origin.is_plain and is_new and not any(o.is_plain for o in stored.values())
         if is_from_other_run or is_only_plain:

@@ -1,5 +1,6 @@
 """Decides from heartbeats which machines to wait for. It uses no clock and no store.
 
+A *heartbeat* is the status that a machine publishes every few seconds; `Peer` explains its fields.
 A *round* is the exchange in which the machines combine their updates after some local steps.
 A *phase* is a part of one optimizer's training with its own `folder` in the run's store, such as
 "/optimizer-1/phase-2". The very first phase has the folder "". See coordination/state/phases.py.
@@ -104,7 +105,8 @@ def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int
         (1, 0)
     """
     candidates = [m for m in holding(peers, folder) if not peers[m].idle_at]
-    return sum((not peers[m].listens, m) < (not listens, machine) for m in candidates)
+    own_place = (not listens, machine)  # False sorts first, and ties go to the lowest number.
+    return sum((not peers[m].listens, m) < own_place for m in candidates)
 
 
 def seed_machine_from_peers(
@@ -132,6 +134,6 @@ def seed_machine_from_peers(
         return default if default in steps else min(steps)
     if steps.get(default, 0) > 0:
         return default
-    if min(steps.values()) < 0 and not must_decide:
+    if min(steps.values()) < 0 and not must_decide:  # -1: that script has not begun yet.
         return None
     return max(steps, key=lambda m: (steps[m], m == default, -m))

@@ -4,6 +4,7 @@
     machines/speeds/2   the `SpeedInfo` of machine 2
 
 Each object is created once, so a machine that returns finds the shapes with which the run began.
+A `StoreCoroutine` yields requests such as `Create` and `Get`, and a driver sends back the answers.
 """
 
 from __future__ import annotations
@@ -106,6 +107,7 @@ def exchange_shapes(
         if identity.awaits_all and (may_come or not identity.skips_failed):
             start_wait.check(waited, ready=identity.machines - len(missing))
         elif waited > START_TIMEOUT or not may_come:
+            # Begin without them. Their objects get this machine's values, unless they come first.
             for machine in missing:
                 yield speed._replace(user_speed=0.0).stored(machine)
                 yield Create(names[machine], text)

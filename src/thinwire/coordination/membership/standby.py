@@ -3,6 +3,8 @@
 The reasons vary: its steps or its link are too slow, its script cannot catch up, the steps cannot
 be split, or the others have refused it. The end is always the same: it takes over if a machine that
 it waits for leaves, and is otherwise tried again after `seconds_to_retry`.
+
+A `StoreCoroutine` yields requests to a driver, which answers a `Pause` with the time after it.
 """
 
 from __future__ import annotations

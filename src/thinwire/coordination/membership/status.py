@@ -1,4 +1,8 @@
-"""Tracks a script's `Status` for its launcher: the script's steps, and its waiting time."""
+"""Tracks a script's `Status` for its launcher: the script's steps, and its waiting time.
+
+The launcher, `thinwire run`, publishes the status to the other machines. A *folder* names an
+optimizer, or one phase of its training, by its place in the store, such as "/optimizer-1/phase-2".
+"""
 
 from __future__ import annotations
 
@@ -83,6 +87,7 @@ class StatusTracker:
             self._continues()
 
     def _continues(self) -> None:
+        """Ends any wait, and reports the status at once."""
         with self._lock:
             self.wait_ends()
             self._report()

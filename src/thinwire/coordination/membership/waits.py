@@ -44,6 +44,7 @@ class TransferWaits:
             silent: the machines whose updates a round lacks.
             uploads: whether this machine is storing the model.
         """
+        # A download that does not move may be waiting for the model that someone is storing.
         is_served = uploads or any(peer.uploads for peer in peers.values())
         busy = []
         for machine in (m for m in silent if m in peers):

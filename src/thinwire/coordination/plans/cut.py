@@ -47,6 +47,7 @@ def assigned_indices(
     if items < least * machines_left:
         return list(range(items))
     total = sum(shares)
+    # Each boundary between two machines is rounded down after adding offset / total, in [0, 1).
     offset = step * _stride(total) % total
     start = end = 0
     for share, cumulative_share in zip(shares[: machine + 1], accumulate(shares), strict=False):
@@ -54,7 +55,7 @@ def assigned_indices(
             machines_left -= 1
             start = end
             end = max((items * cumulative_share + offset) // total, start + least)
-            end = min(end, items - least * machines_left)
+            end = min(end, items - least * machines_left)  # Leave enough for the later machines.
     return [(index + shift) % items for index in range(start, end)]
 
 
@@ -125,7 +126,7 @@ class Cut(NamedTuple):
             >>> [Cut("micro-batch", 3).taken((1, 1), 0, 3, turn) for turn in range(3)]
             [[1], [0, 2], [1]]
         """
-        size = 1 if items % self.multiple else self.multiple
+        size = 1 if items % self.multiple else self.multiple  # The items per bundle.
         turn %= sum(shares)
         bundles = _interleaved(items // size, tuple(shares), machine, self.least // size, turn)
         return [bundle * size + index for bundle in bundles for index in range(size)]
@@ -139,6 +140,7 @@ def _interleaved(
     active_machines = [m for m, share in enumerate(shares) if share]
     if machine not in active_machines or items < min_items * len(active_machines):
         return tuple(assigned_indices(items, shares, machine, least=min_items))
+    # Space each machine's items evenly over (0, 1). Sorting all positions interleaves the machines.
     turns = []
     for active_machine in active_machines:
         count = len(assigned_indices(items, shares, active_machine, step, min_items))
@@ -146,7 +148,8 @@ def _interleaved(
             # Machines with equal counts alternate in going first, so none always gets the longest.
             precedence = -active_machine if turn % 2 else active_machine
             turns.append(((turn + 0.5) / count, precedence, active_machine))
-    return tuple(index for index, turn in enumerate(sorted(turns)) if turn[-1] == machine)
+    return tuple(index for index, (_, _, owner) in enumerate(sorted(turns)) if owner == machine)
 
 
 _STORED_UNITS = {"batch": "nothing", "micro-batch": "window", "sample": "batch"}
+"""Each unit's name in `Cut.word`. Runs store these names, so they must not change."""

@@ -1,6 +1,8 @@
 """Logs changes of the machines' shares, and of the machines that rounds wait for.
 
-A *round* is the exchange in which the machines combine their updates after some local steps.
+A machine's *share* is its weight in a `Plan`: its part of each step if steps are split, and
+otherwise its relative number of whole steps, which it takes on its own *shard* of the data. A
+*round* is the exchange in which the machines combine their updates after some local steps.
 """
 
 from __future__ import annotations
@@ -15,7 +17,12 @@ from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
 
 
 def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
-    """Logs how `plan` differs from `before`; `machine` is this machine's number."""
+    """Logs how `plan` differs from `before`, and warns of members that are left without a share.
+
+    `cut` describes the items into which a step is split, and `machine` is this machine's number.
+    """
+    # `how` says why the plan was made. "alone": one machine trains without the others. FEWER: the
+    # run has dropped machines to be faster. TRIAL: it drops them for a few steps, to find out.
     if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
     active_machines = plan.active_machines
@@ -36,17 +43,21 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
     elif before.how == TRIAL:
         LOG.info("those steps were no faster, so all machines train on")
     elif plan.shares != before.shares:
+        # Here `how` is the source of the speeds, such as "measured"; "typed" means `--speed`.
         source = "given" if plan.how == "typed" else plan.how or "assumed"
         LOG.info(
             "based on their %s speeds, the machines %s in the ratio %s", source, division, ratio
         )
-    for member in sorted({*joined, *before.active_machines} & {*plan.members} - {*active_machines}):
+    new_or_once_active = {*joined, *before.active_machines}
+    without_share = {*plan.members} - {*active_machines}
+    for member in sorted(new_or_once_active & without_share):
         log_warning(
             "slow-machine", "machine %d %s. You may stop it", member, _why_no_share(plan, cut)
         )
 
 
 def _why_no_share(plan: Plan, cut: Cut) -> str:
+    """Returns the rest of a sentence that begins with "machine N"."""
     if not plan.splits_steps:
         return (
             f"is slow: according to --speed, a step takes over {MAX_SLOWDOWN} times as long as on "
@@ -54,7 +65,7 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
             "model at the end"
         )
     reason = "is slow: even with the smallest part of a step it would hold up the others"
-    if cut.reason:
+    if cut.reason:  # There is a reason against splitting.
         return "stands by, since these steps cannot be split"
     if len(plan.active_machines) == cut.capacity:
         reason = f"is not needed: {len(plan.active_machines)} machines already share {cut.in_words}"
@@ -75,7 +86,11 @@ def log_stragglers(before: Collection[int], now: Collection[int]) -> None:
 
 
 def log_wrong_ratio(plan: Plan, speeds: Sequence[float], speedup: float, why_fixed: str) -> None:
-    """Logs the `--speed` values to use for a new run, since this run's plan cannot change."""
+    """Logs the `--speed` values to use for a new run, since this run's plan cannot change.
+
+    `speeds` are relative to the fastest machine, and a plan for them would be `speedup` times as
+    fast. `why_fixed` is a sentence that says why the plan cannot change.
+    """
     times = relative_times(plan.steps, speeds)
     flags = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
     log_warning(

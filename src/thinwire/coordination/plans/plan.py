@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 Unit = Literal["batch", "micro-batch", "sample"]
 """The items that a plan divides: an epoch's batches, or each step's micro-batches or samples."""
 KEPT_PLANS = 4
-"""The number of plans in a manifest, since a loader may still be reading under an older plan."""
+"""The number of plans stored with a round, since a loader may still be reading under an old one."""
 FEWER = "fewer"
 """The `how` of a plan that leaves out machines, since the run is faster without them."""
 TRIAL = "trial"
@@ -46,8 +46,9 @@ class Plan(NamedTuple):
         shares: a weight for each machine, indexed by machine number. For the unit "batch", the
             number of steps that each machine takes in the same time.
         members: the machines that the plan has considered; a slow member may have no share.
-        how: the source of the speeds, such as "measured" or "typed"; "alone" for a machine that
-            knows of no others; `FEWER`; `TRIAL`; or "".
+        how: why the plan was made. Usually the source of the speeds: "measured" in this run,
+            "typed" as `--speed`, "remembered" from an earlier run, "estimated" by a benchmark, or
+            "" for none of these. Otherwise `FEWER`, `TRIAL`, or "alone" for a plan of `only_for`.
         epoch, at: where the plan begins: a `Slot`, or for the unit "batch" a position in the units
             of `group_size`.
         number: the plan's index among the run's plans.
@@ -110,7 +111,7 @@ class Plan(NamedTuple):
 
 def stored_plans(plans: Sequence[Plan]) -> list[Any]:
     """Returns plans as plain data, for `plans_in`."""
-    return [plan[1:] for plan in plans]
+    return [plan[1:] for plan in plans]  # All fields but `unit`.
 
 
 def plans_in(stored: Sequence[Any] | None, template: Plan) -> list[Plan]:

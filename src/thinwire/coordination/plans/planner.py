@@ -2,8 +2,12 @@
 
 `replan` is a pure function of the last assignment and of the machines' reports. A machine that
 reports has arrived, and a machine that does not report has left. The writer of a round's manifest
-calls `replan`, and all other machines read the result from the manifest.
+(the stored record of an exchange of updates) calls `replan`, and all other machines read the result
+there. With synchronous steps, every machine calls it with the same reports.
 
+A *share* is a machine's weight in a plan. If steps are *split*, shares divide the items of each
+step, which a `Cut` describes. Otherwise they are the ratio of the machines' whole steps. A report's
+`unread` is the first position in the data at which its machine could follow a new plan.
 A plan's *balance* says how much faster the best plan for the measured speeds would be.
 """
 
@@ -106,7 +110,7 @@ class Assignment(NamedTuple):
 
     def to_json(self) -> tuple[list[Any], list[Any]]:
         """Returns the values of `RoundManifest.shares` and `RoundManifest.planner`."""
-        return stored_plans(self.plans[-KEPT_PLANS:]), list(self[1:])
+        return stored_plans(self.plans[-KEPT_PLANS:]), list(self[1:])  # All fields but `plans`.
 
     def with_stored(self, plans: Sequence[Any] | None, rest: Sequence[Any] | None) -> Assignment:
         """Restores an assignment from the values of `to_json`; `self` if they have no plan.
@@ -173,7 +177,10 @@ def only_among(
 
 
 def after_trial(before: Assignment, reports: Reports, work: Workload) -> Assignment:
-    """Returns an assignment in which all machines have shares again, if one can begin yet."""
+    """Returns an assignment in which all machines have shares again, if one can begin yet.
+
+    The newest plan must be the `TRIAL`, so that the plan before it has the shares to restore.
+    """
     unread = max(tuple(report.unread) for report in reports.values())
     if not unread:
         return before
@@ -201,7 +208,7 @@ def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: i
     for machine, share in enumerate(plan.shares):
         report = reports.get(machine, StepReport())
         is_timed = report.seconds > 0 and report.plan == plan.number
-        is_timed &= bool(share) or plan.how != FEWER
+        is_timed &= bool(share) or plan.how != FEWER  # A dropped machine must not regain a share.
         if share and not is_timed:
             return Balance()
         whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
@@ -226,6 +233,7 @@ def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: i
 def _balance_of_whole_steps(
     before: Assignment, reports: Reports, work: Workload, H: int
 ) -> Balance:
+    """Like `_balance_of_split_steps`, for a plan whose shares are a ratio of whole steps."""
     steps = before.newest.shares
     seconds = [reports.get(m, StepReport()).seconds if n else math.inf for m, n in enumerate(steps)]
     if not min(seconds) > 0:
@@ -249,6 +257,7 @@ def _balance_of_whole_steps(
 
 
 def _can_change(reports: Reports) -> bool:
+    """Returns whether every machine names a position from which a new plan could apply."""
     return all(report.unread for report in reports.values())
 
 
@@ -258,13 +267,15 @@ def _can_change(reports: Reports) -> bool:
 def _next_plan(plan: Plan, balance: Balance, reports: Reports, work: Workload) -> Plan | None:
     """Returns a new plan if the machines or their speeds have changed; None if `plan` stays."""
     has_user_speeds = any(report.speed for report in reports.values())
-    has_same_machines = {*plan.active_machines} <= reports.keys() <= {*plan.members}
-    is_outdated = not has_same_machines or (has_user_speeds and plan.how not in ("typed", FEWER))
+    nobody_has_left = {*plan.active_machines} <= reports.keys()
+    has_same_machines = nobody_has_left and reports.keys() <= {*plan.members}
+    ignores_user_speeds = has_user_speeds and plan.how not in ("typed", FEWER)
+    is_outdated = not has_same_machines or ignores_user_speeds
     # A sharded epoch has a fixed length, so no machine can take over an absent machine's shard.
     if is_outdated and (plan.splits_steps or work.is_elastic):
         shares = _shares_for(plan, _speeds_of_members(plan, reports), work)
         members = tuple(reports)
-        source = "typed" if has_user_speeds else ""
+        source = "typed" if has_user_speeds else ""  # "typed": the user has given `--speed`.
     elif balance.speeds and _can_change(reports):
         shares = _shares_for(plan, balance.speeds, work)
         members = plan.members
@@ -288,7 +299,7 @@ def beginning_at(
         # The plan begins where a group of batches ends under both plans, so that a stream which
         # resumes later finds the boundaries of its groups.
         groups = (group_size(work.samples, ratio) for ratio in (last.shares, shares))
-        at += -at % math.lcm(*groups)
+        at += -at % math.lcm(*groups)  # Rounds up to a multiple.
     return last._replace(shares=shares, epoch=epoch, at=at, number=last.number + 1)
 
 
@@ -342,6 +353,7 @@ def _slow_rounds(plan: Plan, before: Sequence[int], reports: Reports) -> tuple[i
 def _awaited(
     plans: Sequence[Plan], slow_rounds: Sequence[int], reports: Reports
 ) -> tuple[int, ...]:
+    """Returns the machines that a round waits for: those with samples, unless they are too slow."""
     plan = plans[-1]
     stragglers = {machine for machine, count in enumerate(slow_rounds) if count == SLOW_ROUNDS}
     # A machine that loses its share still has samples until its steps follow the newest plan.

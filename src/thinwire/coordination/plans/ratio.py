@@ -1,4 +1,8 @@
-"""Computes the ratio of whole steps that fits the machines' speeds."""
+"""Computes the ratio of whole steps that fits the machines' speeds.
+
+With a ratio of (4, 1), machine 0 takes four steps on its shard of the data while machine 1 takes
+one. The machines combine their updates in a *round* after every H steps of the fastest machine.
+"""
 
 from __future__ import annotations
 
@@ -115,4 +119,4 @@ def step_ratio_for(
 def _steps_at(speed: float, steps_of_fastest: int) -> int:
     """Returns a machine's steps per `steps_of_fastest`; at least 1 unless it is excluded."""
     steps = min(steps_of_fastest, int(speed * steps_of_fastest * TOLERANCE))
-    return max(math.ceil(speed), steps)
+    return max(math.ceil(speed), steps)  # A speed is in [0, 1], so its ceiling is 1 unless it is 0.

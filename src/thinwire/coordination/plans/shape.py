@@ -8,7 +8,7 @@ from typing import NamedTuple
 class MachineShape(NamedTuple):
     """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step.
 
-    With `--batch split`, `cut` is the `Cut.word` of the split that the machine proposes.
+    With `--batch split`, `cut` describes how the machine proposes to split a step; see `Cut.word`.
     """
 
     ranks: int

@@ -1,8 +1,11 @@
 """Shards the batches of a sweep over a loader, so that all machines finish the sweep together.
 
-A sweep is read in groups of consecutive batches. Each machine takes its shard of each group, and
-the last group is padded. So every machine reads the source up to the same point, and the source
-needs no length.
+A *sweep* is one iteration over a loader. It is read in *groups* of consecutive batches. Each
+machine takes its *shard* of each group, and the last group is padded. So every machine reads the
+source up to the same point, and the source needs no length.
+
+The *step ratio* says how many steps each machine takes in the same time. A *block* is the smallest
+number of samples that is a whole number of steps on every machine.
 """
 
 from __future__ import annotations
@@ -108,6 +111,8 @@ class Shard:
             shares = [weight * steps for weight, steps in zip(weights, self._steps, strict=True)]
             shift = self.turn * self.batches * block // weights[self.machine]
             return assigned_indices(batches, shares, self.machine, shift=shift)
+        # This is a short last group, or a machine without steps. `samples` and `covered` are in the
+        # units of `group_size`, and `starts` in each machine's own steps.
         blocks = batches * weights[self.machine] / (self.batches * block)
         samples = block * (math.floor(blocks) if may_drop else math.ceil(blocks))
         # Lay the shards end to end, and repeat the step ratio until they cover the samples.
@@ -157,6 +162,7 @@ class Shard:
         """
         if plan.steps[self.machine]:
             return replace(self, steps=plan.steps)
+        # Give it one step against the largest multiple of the others' ratio whose groups fit.
         for scale in range(EXCLUDED_MACHINE_STEP_RATIO // max(plan.steps), 0, -1):
             steps = [n * scale for n in plan.steps]
             steps[self.machine] = 1

@@ -1,4 +1,8 @@
-"""Computes the shares of a split step that fit the machines' speeds."""
+"""Computes the shares of a split step that fit the machines' speeds.
+
+*Shares* are integer weights by which the machines divide the samples or micro-batches of a step.
+A `Cut` describes those items. Lists are indexed by machine, and a speed of 0 excludes a machine.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
         return tuple(int(speed > 0) for speed in speeds)
     bundles = cut.items // cut.multiple
     min_bundles = cut.least // cut.multiple
-    # This order prefers more machines to fewer.
+    # Each candidate leaves out the machines below some speed. The order prefers more machines.
     candidates = [
         _filled([s if s >= slowest else 0 for s in speeds], bundles, min_bundles)
         for slowest in sorted(set(speeds) - {0})
@@ -37,12 +41,12 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
 def _filled(speeds: Sequence[float], items: int, min_items: int) -> list[int]:
     """Returns the number of items per machine that lets the last machine finish soonest."""
     active_machines = [machine for machine, speed in enumerate(speeds) if speed]
-    spare = (items - min_items * len(active_machines)) / sum(speeds)
-    counts = [max(min_items, int(spare * speed)) if speed else 0 for speed in speeds]
+    # Start from an underestimate, and give each further item to whoever would finish it first.
+    items_per_speed = (items - min_items * len(active_machines)) / sum(speeds)
+    counts = [max(min_items, int(items_per_speed * speed)) if speed else 0 for speed in speeds]
     for _ in range(items - sum(counts)):
-        counts[
-            min(active_machines, key=lambda machine: (counts[machine] + 1) / speeds[machine])
-        ] += 1
+        soonest = min(active_machines, key=lambda machine: (counts[machine] + 1) / speeds[machine])
+        counts[soonest] += 1
     return counts
 
 

@@ -2,7 +2,10 @@
 
 Synchronous steps and local steps follow the same rule. A lasting `Slowdown` is only a suspicion,
 since the time of a smaller group is an estimate. So that group takes some steps, and the other
-machines stand by only if `is_faster` holds for their measured time.
+machines stand by only if `is_faster` holds for their measured time. Those steps are a *trial*.
+
+In a machine's `StepReport`, `seconds` is its compute time for its `fraction` of a step, and `whole`
+is its time for a whole step. A group's *period* is its seconds per step, including the exchange.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ class Slowdown(NamedTuple):
 
     def machines_to_keep(self, subsets: Iterable[Subset], reports: Reports) -> list[int]:
         """Returns the machines that should keep training: a subset, or just the fastest machine."""
+        # Pairs of seconds per step and machines. The division favours the single machine.
         estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(reports)[:1])]
         for machines, overhead in subsets:
             computing = max(computing_seconds([reports[machine] for machine in machines]))
@@ -94,6 +98,7 @@ class Slowdown(NamedTuple):
     def likely_cause(self, reports: Reports) -> str:
         """Returns the likely cause of the slowdown, and a remedy."""
         computing = max(report.seconds for report in reports.values())
+        # The threshold is halfway between a whole step and a perfect N-th of it.
         if computing > (1 + 1 / len(reports)) / 2 * self.alone:
             return (
                 f"A machine needs {format_seconds(computing)} just for its share. Try a larger "
@@ -150,6 +155,7 @@ def computing_seconds(steps: Sequence[StepReport]) -> list[float]:
     covered = sum(step.fraction for step in steps)
     seconds = []
     for step in steps:
+        # The fraction that this machine takes over from the machines that are left out.
         added = step.fraction / min(1.0, covered) - step.fraction
         per_fraction = (step.whole - step.seconds) / (1 - step.fraction) if added else 0.0
         seconds.append(step.seconds + added * max(0.0, per_fraction))

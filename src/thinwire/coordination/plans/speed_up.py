@@ -15,6 +15,7 @@ from thinwire.base.units import format_seconds
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 
 FASTEST = -1
+"""Stands for a machine's number if the baseline can be called "the fastest machine"."""
 
 
 class Span(NamedTuple):
@@ -43,6 +44,9 @@ class Clock(NamedTuple):
 class SpeedUp:
     """Tracks one machine's steps to compute the run's speedup.
 
+    Call `step_ends` after each step, send `span()` with this machine's report, and pass all
+    machines' reports to `take_reports`. `in_words` then has the result.
+
     Attributes:
         whole: the latest measured seconds per step on a single machine; 0 before any measurement.
         limit: the speedup that the machines could reach together; no larger one is reported.
@@ -52,7 +56,7 @@ class SpeedUp:
         self.whole = 0.0
         self.limit = math.inf
         self._machine = FASTEST
-        self._whole_sum = 0.0
+        self._whole_sum = 0.0  # Divided by `_weight`, this is the mean single-machine step time.
         self._weight = 0.0
         self._total = Clock()
         self._last: Clock | None = None
@@ -82,7 +86,7 @@ class SpeedUp:
         self._last = None
 
     def span(self) -> tuple[float, ...]:
-        """Returns `StepReport.span`."""
+        """Returns `StepReport.span`: the step count, then the fields of `Span`; () if unknown."""
         steps, seconds, paused, shared = self._total
         if not (self._weight and seconds > 0):
             return ()
@@ -109,6 +113,7 @@ class SpeedUp:
         if self.whole:
             self._whole_sum += weight * covered * self.whole
             self._weight += weight
+        # Each span is a step count, followed by the three fields of `Span`.
         spans = {m: report.span for m, report in reports.items() if len(report.span) == 4}
         if spans:
             # Ties go to the fastest machine's span, since its evaluations are the baseline.

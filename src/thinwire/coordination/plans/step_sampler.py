@@ -2,7 +2,8 @@
 
 Like a `DistributedSampler`, a `StepSampler` selects the items, such as samples, that one machine
 takes. A `Cut` describes the items of a step, and a `Slot` is the position of a step or a batch in
-the data.
+the data. A `Plan` gives each machine a *share*, or weight, from some slot on. Loaders read ahead,
+so a new plan can begin only at a slot that no machine has read yet.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ class StepSampler:
         self._furthest = max(self._furthest or slot, slot)
         plan = self.plan_at(slot.epoch, slot.at)
         if self.skims:
-            plan = plan.only_for(int(not self.machine))
+            other_machine = 1 if self.machine == 0 else 0
+            plan = plan.only_for(other_machine)
         shares = list(plan.shares)
         if plan.how == TRIAL and not shares[self.machine] and cut.unit == "sample":
             # A batch of one sample would make `torch.compile` compile the model again.
@@ -75,7 +77,8 @@ class StepSampler:
         if self.machine not in plan.members and not self.skims:
             # A newcomer's optimizer warms up on a part about as large as its future share.
             shares[self.machine] = math.ceil(sum(shares) / len(plan.active_machines))
-        return partial(cut.taken, shares, self.machine, turn=slot.at * rotates), plan
+        turn = slot.at if rotates else 0
+        return partial(cut.taken, shares, self.machine, turn=turn), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:
         """Returns `plan` if it is one of the run's plans, and otherwise the newest plan.
@@ -89,7 +92,9 @@ class StepSampler:
         return not self.valid_plan(plan).shares[self.machine]
 
     def take_unread(self, late: int, slots_per_step: int) -> tuple[int, ...]:
-        """Returns `StepReport.unread`; () if no items were assigned since the previous call.
+        """Returns the epoch and the position from which a new plan could apply on this machine.
+
+        This is `StepReport.unread`. It is () if no items were assigned since the previous call.
 
         Args:
             late: the number of steps that the machine takes until it has the round's result.
@@ -99,6 +104,7 @@ class StepSampler:
         self._furthest = None
         if furthest is None:
             return ()
+        # The loader reads on until the new plan arrives. Allow 50% more than `late` for that.
         first = furthest.after((1 + math.ceil(1.5 * late)) * slots_per_step)
         return first.epoch, first.at
 

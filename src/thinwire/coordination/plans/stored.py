@@ -1,10 +1,12 @@
-"""The plans that a machine needs for its first batch, before it can read any manifest.
+"""The plans that a machine needs for its first batch, before it can read any round's result.
 
     machines/plans/0      the run's first plan, which says whether steps are split
     machines/plans/1      if a loader is sharded, a copy of each later plan
     machines/plans/voted  in a run of format 10, a plan that replaces the first, if it exists
 
 Each object is created once, so all machines find the same plans, including machines that return.
+It holds the JSON list [steps, how, epoch, at] of a `Plan`, and also `shares` if steps are split.
+A `StoreCoroutine` yields requests such as `Create`, and a driver sends back the store's answers.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from thinwire.errors import ConfigError
 
 VOTED_PLAN = "machines/plans/voted"
 _SOURCES = ("", "typed", "remembered", "estimated", "measured", "timing")
+"""The values of `Plan.how` that a stored plan may have."""
 
 
 def store_plans(plans: Sequence[Plan]) -> StoreCoroutine[None]:
@@ -71,6 +74,6 @@ def parse_plan(fields: Any, work: Workload) -> Plan:
     if max(steps) > 1 and not groups_fit(work.samples, steps):
         raise ValueError(fields)
     unit: Unit = "batch"
-    if shares:  # This machine may have found a reason against splitting since.
+    if shares:  # The plan splits steps, even if this machine has since found a reason not to.
         unit = "sample" if work.cut.unit == "batch" else work.cut.unit
     return Plan.of_all(unit, shares or steps, source)._replace(epoch=epoch, at=position)

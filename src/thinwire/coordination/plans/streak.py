@@ -24,9 +24,8 @@ class ImbalanceStreak(NamedTuple):
 
     def after(self, seconds: float, speedup: float) -> ImbalanceStreak:
         """Returns a streak that is one round longer; that round's steps took `seconds`."""
-        return ImbalanceStreak(
-            self.rounds + 1, self.saved_ms + int(1e3 * seconds * (1 - 1 / speedup))
-        )
+        saved_ms = int(1e3 * seconds * (1 - 1 / speedup))
+        return ImbalanceStreak(self.rounds + 1, self.saved_ms + saved_ms)
 
     def is_enough_for(self, speedup: float) -> bool:
         """Returns whether to change to a plan that promises this speedup."""

@@ -8,6 +8,9 @@ whole step is assumed to change by the same factor.
 
 Machines on one computer slow each other down. Steps in which they take turns measure by how much.
 Such a step, during which only one machine computes, is a *solo step*.
+
+A `StepTimer` measures each `TimedStep`, and `StepTimes` derives the estimates from them. A step's
+*rate* is its seconds divided by the fraction of the whole step that this machine has computed.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ class StepTimes:
         self.paused = 0.0
         self.shared = 0.0
         self.alone = 0.0
-        self._usual = 0.0
+        self._usual = 0.0  # The median rate, against which pauses are detected.
         self._pauses_in_a_row = 0
         self._summary: _Summary | None = None
         self._stale_seconds = 0.0
@@ -103,7 +106,8 @@ class StepTimes:
         self._first_rate = 0.0
 
     def add(self, step: TimedStep) -> None:
-        """Records a timed step."""
+        """Records a timed step. A single long step counts towards `paused` instead of `steps`."""
+        # If the division of the work has changed, keep only `alone` from the earlier steps.
         has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
         if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
             self.alone = self.seconds_alone()
@@ -209,7 +213,7 @@ class StepTimes:
         usual = self._summarized().usual
         fraction = usual.fraction
         seconds = usual.seconds
-        if usual.in_micro_batches:
+        if usual.in_micro_batches:  # A whole step only adds the other machines' micro-batches.
             return seconds + usual.in_micro_batches * (1 / fraction - 1), True
         if self.alone and fraction < NEARLY_WHOLE:
             # Warm-up may have lengthened the few whole steps, so cap them at the extrapolated time.
@@ -220,7 +224,7 @@ class StepTimes:
         if self._summary is None:
             fraction = fmean([step.fraction for step in self.steps])
             rates = sorted(step.seconds / step.fraction for step in self.steps)
-            quick = rates[len(rates) // 4] * fraction, fraction
+            quick = rates[len(rates) // 4] * fraction, fraction  # The lower quartile.
             self._summary = _Summary(quick, _mean_step(_typical(self.steps)))
         return self._summary
 
@@ -262,7 +266,7 @@ def _mean_step(steps: Sequence[TimedStep]) -> TimedStep:
 
 
 class _Marked(NamedTuple):
-    """A step whose events a GPU may not have reached yet."""
+    """A step whose events a GPU may not have reached yet; the fields come from `StepTimer`."""
 
     step: TimedStep
     previous_end: Any
@@ -273,7 +277,11 @@ class _Marked(NamedTuple):
 
 
 class StepTimer:
-    """Times steps on a device, and passes each timed step to `take`. It never waits for a GPU."""
+    """Times steps on a device, and passes each timed step to `take`. It never waits for a GPU.
+
+    Call `step_begins`, any of the marking methods, and then `step_ends`. A *mark* is an event on a
+    GPU, and otherwise a time. So a GPU's step may reach `take` only in a later `step_ends`.
+    """
 
     def __init__(self, device: torch.device, take: Callable[[TimedStep], None]) -> None:
         self._device = device
@@ -307,6 +315,7 @@ class StepTimer:
     def mark_micro_batch(self) -> None:
         """Marks the start of a step's first micro-batch, or the end of any micro-batch."""
         if self._marks:
+            # Keep the step's start and the first of these marks; of the others, only the latest.
             self._marks[2:] = [self._now()]
             self._own_times[2:] = [OWN_TIME.total()]
 
@@ -325,8 +334,9 @@ class StepTimer:
             self._take(self._timed(self._queued.popleft()))
 
     def _timed(self, marked: _Marked) -> TimedStep:
+        """Converts a step's marks to seconds, without the waits for other machines."""
         step, previous_end, waited, gaps, (start, *passes, end), own_times = marked
-        inner = own_inner = 0.0
+        inner = own_inner = 0.0  # The seconds in micro-batches, and thinwire's part of them.
         if passes:
             inner = max(0.0, self._between(passes[0], passes[-1]) - waited)
             own_inner = self._overhead_seconds(own_times[-2] - own_times[1] - waited, inner)

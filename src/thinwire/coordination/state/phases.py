@@ -2,6 +2,8 @@
 
 Updates cannot carry either change to an absent machine. So each phase is a run of its own, in a
 folder such as `phase-2`. The object `machines/phases/0/2` announces phase 2 of optimizer 0.
+
+A `StoreCoroutine` yields requests such as `Names` and `Create`; a driver sends back the answers.
 """
 
 from __future__ import annotations
@@ -58,9 +60,8 @@ def has_rounds(optimizer: int, tensor_count: int) -> StoreCoroutine[bool]:
 
 def announce_phase(phase: Phase) -> StoreCoroutine[None]:
     """Announces a phase to all machines, unless another machine has done so."""
-    yield Create(
-        f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(phase[:5]).encode()
-    )
+    fields = (phase.optimizer, phase.number, phase.step, phase.seed_machine, phase.trained)
+    yield Create(f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(fields).encode())
 
 
 def read_phase(optimizer: int, number: int) -> StoreCoroutine[Phase | None]:

@@ -7,6 +7,8 @@ A machine that restarts may skip the trainings that it has finished. So the stor
 of each training's arguments:
 
     machines/trainings/2/1.40961.600    training 1 of machine 2, its checksum, and the steps before
+
+A `StoreCoroutine` yields requests such as `Names` and `Create`; a driver sends back the answers.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ def find_training(machine: int, arguments: int, last: Training | None) -> StoreC
         if stored.number >= next_training.number and stored.arguments == arguments:
             return stored
     if last is not None:
-        if last.number == 0:  # A command with only one training stores nothing.
+        if last.number == 0:  # Training 0 is stored only now: a single training stores nothing.
             yield Create(f"{folder}/{last._replace(steps=0)}", b"")
         yield Create(f"{folder}/{next_training}", b"")
     return next_training

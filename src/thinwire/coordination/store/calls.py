@@ -1,6 +1,7 @@
 """The requests that a protocol's coroutines yield. A driver executes each as one store call.
 
 A simulation can thus interrupt a coroutine at any yield, and still runs the code of a real worker.
+The answer is the value of the yield, as in `names = yield Names("rounds")`; see driver.py.
 """
 
 from __future__ import annotations

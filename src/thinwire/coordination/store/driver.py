@@ -1,4 +1,9 @@
-"""Executes the store calls that a protocol's coroutines yield, and retries the calls that fail."""
+"""Executes the store calls that a protocol's coroutines yield, and retries the calls that fail.
+
+A coroutine yields a request from calls.py, such as `Get`, and `Driver.drive` sends the answer back.
+The store is a folder, an object store, or a *listener*: a machine that serves its folder on a port.
+The *launcher* is this machine's `thinwire run` process, which may tell the machine to stop.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +61,7 @@ MAX_SILENCE = 30.0
 SLOW_CALL = 1.0
 """The seconds from which a store call may be logged as the reason for a long wait."""
 MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/", "states/")
+"""The folders whose objects may be large enough to count as a transfer; see layout.py."""
 STOPPED = "this machine was told to stop while it waited for the run"
 
 
@@ -76,7 +82,7 @@ def followed(N: int) -> Follow:
     """
     names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends", "wants", "links")
     # `Bucket` refuses a wrong N only after it has opened its store.
-    ahead = 3 * (N + 1) if isinstance(N, int) else 0
+    ahead = 3 * (N + 1) if isinstance(N, int) else 0  # Three rounds of N updates and a manifest.
     return Follow(names, ("rounds", "lists", "links"), ahead)
 
 
@@ -201,7 +207,7 @@ class Driver:
         self, launcher: Signals, deadline: _StopDeadline, request: StoreOp
     ) -> Any:
         """Returns the answer to a request; raises `Stopped` once the deadline has passed."""
-        if isinstance(request, Pause) and not request.seconds:
+        if isinstance(request, Pause) and not request.seconds:  # This only reads the clock.
             return self.system.monotonic()
         if deadline.seconds_left() <= 0:
             raise Stopped(STOPPED)
@@ -278,6 +284,7 @@ class Driver:
             return self._retried("report its free space", store.free_bytes)
         if isinstance(request, Remove):
             return self._remove(request.names)
+        # The request is a `Get`. A retry keeps the objects that were already read.
         objects: dict[str, bytes | None] = {}
         read = partial(self._read, request.names, objects)
         self._retried(
@@ -328,7 +335,7 @@ class Driver:
             if read.exception() is None:
                 objects[name] = read.result()
         for read in reads.values():
-            read.result()
+            read.result()  # Raises the first error, now that the successful reads are kept.
 
     def _remove(self, names: tuple[str, ...]) -> bool:
         """Tries once to remove objects and then folders; training does not depend on it."""
@@ -352,7 +359,11 @@ class Driver:
         return True
 
     def _retried(self, action: str, call: Callable[[], R]) -> R:
-        """Calls the store until it answers, refuses, or has failed for `timeout` seconds."""
+        """Calls the store until it answers, refuses, or has failed for `timeout` seconds.
+
+        A *refusal* is an error that waiting does not cure, such as a denied permission. `action`
+        describes the call in error messages.
+        """
         start_time = self.system.monotonic()
         down_since = math.inf
         has_retried = False
@@ -413,6 +424,7 @@ class Driver:
 
     def _is_unusable(self, refused_since: float | None, now: float) -> bool:
         """Returns whether a failed call indicates a wrong location or wrong credentials."""
+        # Only a store that `restarts`, as a listener does, may be down at the very first call.
         if not (self._has_reached_store or self.store.restarts):
             return True
         if refused_since is None:

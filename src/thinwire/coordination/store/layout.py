@@ -14,6 +14,9 @@
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
+A *round* is one exchange of the workers' updates, and a *frame* is a compressed update with its
+header. An *incarnation* is one start of a worker.
+
 The format of a new run depends on the features that it needs:
 
 - Format 11 is used under `thinwire run --join`. Each update's object ends with round metadata
@@ -64,6 +67,7 @@ from isal.isal_zlib import crc32
 from thinwire.algorithm.serialization.frame import HEADER
 from thinwire.errors import ConfigError
 
+# Format numbers, named after the feature that sets each apart. "Notes" here are round metadata.
 FORMAT = 11
 WITH_CHUNKS = 8
 WITH_PARTS = 5

@@ -1,4 +1,7 @@
-"""Measures a machine's link to a store, by transferring temporary objects of growing size."""
+"""Measures a machine's link to a store, by transferring temporary objects of growing size.
+
+A `StoreCoroutine` yields requests such as `Create`, and a driver executes them on the store.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def probe_link(
     round_trips = []
     for _ in range(PINGS):
         start_time = yield from now()
-        yield from get(prefix)
+        yield from get(prefix)  # No object has this name, so the answer carries no data.
         round_trips.append((yield from now()) - start_time)
     round_trip = min(round_trips)
     up: list[Timing] = []
@@ -47,7 +50,7 @@ def probe_link(
             yield Create(names[-1], data)
             written_at = yield from now()
             # A `PortStore` opens more connections for its first large object, which takes many
-            # round trips.
+            # round trips. Such a timing is repeated.
             if connections() == connected:
                 break
         yield from get(names[-1])

@@ -1,7 +1,9 @@
 """Carries a login in gRPC's headers, so that a client has logged in before any message is read.
 
 A client's first call has the hello of login.py. The listener refuses that call, and returns its
-reply and a ticket. The second call has the ticket and the proof, and becomes a lane of a session.
+reply and a ticket. The second call has the ticket and the proof, and becomes a *lane*: one of the
+connections that together carry a client's *session*, its stream of messages.
+
 Headers have a limited size, whereas gRPC holds a whole message in memory before it checks its size.
 """
 

@@ -1,4 +1,9 @@
-"""One session with a listener: sends requests, and receives answers and changes in a thread."""
+"""One session with a listener: sends requests, and receives answers and changes in a thread.
+
+The *listener* is the machine that serves a run's folder. It reports each change in the folders that
+this client *follows*, whose names are kept in a local `View`, and it *pushes* some new objects
+unasked. A session's messages take turns on one or more gRPC connections, its *lanes*.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +102,8 @@ class Connection:
         self._has_moved = has_moved
         self._address, self._ahead, self._changes = address, follow.ahead, changes
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
-        self._pending: dict[int, _Answer] = {}
-        self._unread: dict[str, _Answer] = {}
+        self._pending: dict[int, _Answer] = {}  # The incomplete answers, by message number.
+        self._unread: dict[str, _Answer] = {}  # The pushed objects that nobody has read, by name.
         self._muted = Muted()
         self._close_reason: str | None = None
         self._lock, self._pid = threading.RLock(), os.getpid()
@@ -110,6 +115,8 @@ class Connection:
         ]
         methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
         secret = key.random(SECRET)
+        # Each lane logs in with two calls. The listener refuses the first, and puts its reply into
+        # the headers. The second has this client's proof, and then carries the messages.
         try:
             logins = [ClientLogin(key) for _ in methods]
             first_calls = [
@@ -259,10 +266,11 @@ class Connection:
             self._close_channels()
 
     def _handle_message(self, message: Message) -> None:
+        """Adds a piece to its answer, or applies a change to the view. The lock must be held."""
         kind, number, name, data = message
         if kind in (Kind.MORE, Kind.YES, Kind.NO, Kind.FAILED):
             answer = self._pending[number]
-            if kind == Kind.FAILED:
+            if kind == Kind.FAILED:  # The error replaces any pieces that came before it.
                 answer.data = io.BytesIO()
             answer.data.write(data)
             if kind != Kind.MORE:
@@ -271,11 +279,12 @@ class Connection:
         elif kind == Kind.GONE:
             self._view.discard(name)
             self._unread.pop(name, None)
-        elif kind != Kind.PING:
+        elif kind != Kind.PING:  # ADDED or COMING. Without data, the only suffix is "".
             for suffix in str(data, "ascii").split("\n"):
                 self._view.add(name + suffix)
             if kind == Kind.COMING:
                 self._unread[name] = self._pending[number] = _Answer()
+                # Forget the oldest pushed objects beyond the limit; they can still be requested.
                 while sum(not is_piece(unread_name) for unread_name in self._unread) > self._ahead:
                     del self._unread[next(iter(self._unread))]
             self._changes.set()

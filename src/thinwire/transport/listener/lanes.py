@@ -18,6 +18,7 @@ class Turns:
 
     def __init__(self, messages: Iterator[bytes], lanes: int) -> None:
         self._messages = messages
+        # One True passes from queue to queue. Only the lane that holds it may take a message.
         self._turns: list[SimpleQueue[bool]] = [SimpleQueue() for _ in range(lanes)]
         self._turns[0].put(True)
 

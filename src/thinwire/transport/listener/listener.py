@@ -1,4 +1,9 @@
-"""`Listener`: serves a folder on a port, to clients that have the key."""
+"""`Listener`: serves a folder on a port, to clients that have the key.
+
+An `Acceptor` takes each TCP connection, and the `Switchboard` forwards those for the store to a
+private gRPC server. There, one or more calls (*lanes*) form a client's *session*, whose requests
+`ServedFolder` answers.
+"""
 
 from __future__ import annotations
 
@@ -136,6 +141,7 @@ class Listener:
             acceptor.close()
 
     def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        """Handles one gRPC call: the first half of a login, or its second, which becomes a lane."""
         headers = dict(context.invocation_metadata())
         try:
             if HELLO in headers:
@@ -147,7 +153,7 @@ class Listener:
             lane = self._gate.admit(headers.get(TICKET, b""), headers.get(PROOF, b""))
         except ConnectionError as error:
             return _refuse(context, str(error))
-        traffic = Traffic() if lane.is_own else self._traffic
+        traffic = Traffic() if lane.is_own else self._traffic  # Local clients are not counted.
         session_key = SharedKey(lane.secret, "the session's key")
         with self._lock:
             session = self._sessions.setdefault(
@@ -185,6 +191,7 @@ class _Session:
             yield from self._turns.of(lane)
 
     def _answers(self) -> Iterator[bytes]:
+        """Starts serving, and yields the answers. It first runs once all lanes have connected."""
         received = [self._lanes[lane] for lane in sorted(self._lanes)]
         requests = decrypted(in_turn(received), self._key, b"up")
         requests = counted(requests, self._traffic.receive)

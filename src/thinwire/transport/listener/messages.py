@@ -2,6 +2,7 @@
 
     kind (1 byte) | number (8 bytes) | name's length (2 bytes) | name | data (up to `PIECE` bytes)
 
+The *listener* is the machine that serves a run's folder, and a *session* is one client's stream.
 Each message is encrypted with the secret of its session's login, for its direction and its position
 in the stream. So nobody else can forge, repeat, drop or reorder a message. Longer data is split
 into pieces, which travel in messages of kind MORE, except that the last piece has the real kind.
@@ -47,6 +48,7 @@ class Kind(IntEnum):
 
     PING = 0
     MORE = 1
+    """A piece of a long request or answer, other than its last."""
     # Requests.
     CREATE = 2
     GET = 3

@@ -1,5 +1,10 @@
 """Serves a listener's folder: answers requests, and reports changes to the clients.
 
+The *listener* is the machine that holds a run's store. A client may *follow* some folders: it is
+told of each change there, and keeps a copy of their names, its *view*. New objects may also be
+*pushed* to it unasked. *Volatile* objects live in memory instead of on disk, and *ephemeral* ones
+also vanish when their creator's session ends. An object's name decides which kind it is.
+
 A change is reported before its request is answered. So a client's view contains the client's own
 changes, and all changes that were answered before them.
 """
@@ -49,13 +54,19 @@ class _Client:
 
     def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
         self.traffic = traffic
-        self.muted = Muted()
+        self.muted = Muted()  # The objects that the client does not want pushed.
         self.ephemeral: set[str] = set()
-        self.outbox, self.follow, self.credit, self.numbers = outbox, Follow(), 0, count(-1, -1)
+        self.outbox = outbox
+        self.follow = Follow()
+        self.credit = 0
+        self.numbers = count(-1, -1)  # For pushed objects; requests have positive numbers.
 
 
 class ServedFolder:
-    """Serves a folder to the clients of one listener. Nothing else may change the folder."""
+    """Serves a folder to the clients of one listener. Nothing else may change the folder.
+
+    Each client's session calls `serve` in a thread of its own.
+    """
 
     def __init__(self, store: FolderStore) -> None:
         self._store = store
@@ -73,7 +84,7 @@ class ServedFolder:
                 try:
                     self._answer(client, request, data)
                 except (OSError, ConfigError) as error:
-                    deque(data, maxlen=0)
+                    deque(data, maxlen=0)  # Skip the rest of the request's messages.
                     outbox.send(_failure(request.number, error))
         finally:
             with self._lock:
@@ -87,10 +98,12 @@ class ServedFolder:
     ) -> None:
         """Executes one request, and queues its answer in the client's outbox; MUTE has no answer.
 
-        A request of any kind that is not handled explicitly creates an object from `data`, the
-        pieces of the request's payload. `serve` reports an OSError or a ConfigError to the client.
+        `request` is the request's first message, and `data` yields the payload of all its messages.
+        Any kind that is not handled explicitly creates an object: a long CREATE begins as MORE.
+        `serve` reports an OSError or a ConfigError to the client.
         """
-        name, yes = checked_name(request.name), Message(Kind.YES, request.number)
+        name = checked_name(request.name)
+        yes = Message(Kind.YES, request.number)
         if request.kind == Kind.GET:
             client.outbox.transfer(self._object(client, request.number, name))
         elif request.kind == Kind.NAMES:
@@ -117,7 +130,8 @@ class ServedFolder:
         elif self._create(client, name, data):
             client.outbox.send(yes)
         else:
-            # If an earlier answer was lost, the client recognizes its object by the first bytes.
+            # The name exists. If an earlier answer was lost, the client recognizes its own object
+            # by the first `START` bytes, which encryption makes unique.
             with self._storage_for(name).reading(name) as (read_at, _):
                 client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
 
@@ -132,7 +146,9 @@ class ServedFolder:
         return self._volatile if is_volatile(name) else self._store
 
     def _create(self, client: _Client, name: str, data: Iterator[bytes | memoryview]) -> bool:
-        client.credit, created = client.follow.ahead, False
+        """Creates and reports an object; returns False if its name already exists."""
+        client.credit = client.follow.ahead  # A client that writes is not stalled.
+        created = False
         try:
             created = self._storage_for(name).create_of(name, data)
             if created and is_ephemeral(name):
@@ -142,6 +158,7 @@ class ServedFolder:
         return created
 
     def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
+        """Yields the messages that carry an object. It is read only when the outbox sends them."""
         try:
             with self._storage_for(name).reading(name) as (read_at, size):
                 # Count up front: the listener's script may end and log its traffic mid-transfer.
@@ -154,23 +171,30 @@ class ServedFolder:
 
     def _follow(self, client: _Client, subfolder: str, request: Follow) -> None:
         """Sends a client the names that currently exist; `_report` sends all later changes."""
-        names, objects = (
-            tuple(checked_name(f"{subfolder}{f}/") for f in folders) for folders in request[:2]
-        )
-        client.follow, root = Follow(names, objects, request.ahead), self._store.path
+        # From here on, the followed folders are prefixes of full names.
+        names = tuple(checked_name(f"{subfolder}{top}/") for top in request.names)
+        objects = tuple(checked_name(f"{subfolder}{top}/") for top in request.objects)
+        client.follow = Follow(names, objects, request.ahead)
+        root = self._store.path
         with self._lock:
             self._followers.add(client)
             for name in (n for top in names for n in self._volatile.under(top)):
                 client.outbox.send(Message(Kind.ADDED, 0, name))
             for path, _, files in (listing for top in names for listing in os.walk(root / top)):
                 folder = f"{Path(path).relative_to(root).as_posix()}/"
+                # The client appends each entry to `folder`, so "" announces the folder itself.
                 entries = ["", *(f for f in files if f.isascii() and not f.startswith("."))]
-                for start in range(0, len(entries) * folder.isascii(), NAMES_AT_ONCE):
+                if not folder.isascii():
+                    continue  # Messages have ASCII names.
+                for start in range(0, len(entries), NAMES_AT_ONCE):
                     lines = "\n".join(entries[start : start + NAMES_AT_ONCE]).encode()
                     client.outbox.send(Message(Kind.ADDED, 0, folder, lines))
 
     def _report(self, name: str, creator: _Client | None = None) -> None:
-        """Tells the followers whether a name exists, and pushes a newly created object to them."""
+        """Tells the followers whether a name exists, and pushes a newly created object to them.
+
+        `creator` is the client that has just created the object; with None, nothing is pushed.
+        """
         with self._lock:
             # Check the disk under the lock, so that the later of two reports on a name is correct.
             if is_volatile(name):
@@ -181,15 +205,11 @@ class ServedFolder:
                 if not name.startswith(client.follow.names):
                     continue
                 wanted = client.credit > 0 and name.startswith(client.follow.objects)
+                is_from_other_client = creator not in (None, client)
                 if len(client.outbox) > BACKLOG:
                     client.outbox.close()
-                elif (
-                    exists
-                    and wanted
-                    and creator not in (None, client)
-                    and not client.muted.has(name)
-                ):
-                    if not is_piece(name):
+                elif exists and wanted and is_from_other_client and not client.muted.has(name):
+                    if not is_piece(name):  # The stored parts of a large object cost no credit.
                         client.credit -= 1
                     number = next(client.numbers)
                     client.outbox.send(Message(Kind.COMING, number, name))
@@ -210,6 +230,7 @@ def _request_data(first: Message, requests: Iterator[Message]) -> Iterator[bytes
 
 
 def _failure(number: int, error: Exception) -> Message:
+    """Returns a FAILED answer with [errno, text]; the client raises a ConfigError for no errno."""
     details = (
         [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
     )

@@ -1,4 +1,8 @@
-"""`PortStore`: a listener's folder, as a store on another machine."""
+"""`PortStore`: a listener's folder, as a store on another machine.
+
+The *listener* is the machine that serves a run's folder. It reports each change in the folders that
+a client *follows*. While it does not answer, another machine's port, a *deputy*, may stand in.
+"""
 
 from __future__ import annotations
 
@@ -63,9 +67,10 @@ class PortStore(Store):
         self._closer: weakref.finalize[..., PortStore] | None = None
         self._lock = threading.Lock()
         self._lanes = 1
-        self._is_narrow = False
+        self._is_narrow = False  # Whether the last large write was below `LANES_MIN_BANDWIDTH`.
         self._is_closed = False
         self._connections = 0
+        # For each name, the first bytes of the attempts to create it that got no answer.
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
@@ -93,6 +98,7 @@ class PortStore(Store):
         finally:
             if len(data) >= LANES_MIN_BYTES // 4:  # A smaller object shows only the latency.
                 self._is_narrow = len(data) < LANES_MIN_BANDWIDTH * (REAL.monotonic() - start_time)
+        # If the name exists, the answer has the object's first bytes. It may be an earlier attempt.
         return stored_prefix in self._unanswered.pop(name, ()) or created
 
     def get(self, name: str) -> bytes | None:

@@ -1,6 +1,6 @@
 """Encrypted records on a TCP connection, between two holders of the run's key.
 
-    each side first    `MAGIC` 8
+    each side first    `MAGIC` 8 (all sizes are in bytes)
     then the login     three messages, each as: length 4 | its complement 4 | see login.py
     then records       length 4 | its complement 4 | AES-GCM of at most `MAX_RECORD` bytes
 

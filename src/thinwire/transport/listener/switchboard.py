@@ -1,4 +1,4 @@
-"""Shares a launcher's one port between its store and the connections of training processes.
+"""Shares the one port of `thinwire run` between its store and the training processes' connections.
 
 Two training processes (*callers*) reach each other by opening a `Stream` to the port, and sending
 the same name. The *switchboard* pairs their connections. If one caller runs on the port's machine,
@@ -83,6 +83,7 @@ class Switchboard:
             partner = self._waiting.pop(name, None)
             if partner is None:
                 self._waiting[name] = caller
+        # Each caller has its own thread. The first one waits, and the second serves the pair.
         if partner is None:
             self._wait(name, caller)
             return
@@ -99,6 +100,7 @@ class Switchboard:
                 caller.is_served.set()
 
     def _wait(self, name: str, caller: _Caller) -> None:
+        """Keeps a caller's socket open until its pair is served, or no partner has come in time."""
         caller.is_served.wait(PAIRING_TIMEOUT)
         with self._lock:
             if self._waiting.get(name) is caller:
@@ -116,6 +118,7 @@ class Switchboard:
         _relay(remote.stream.socket, local.stream.socket, None if local.is_own else self._traffic)
 
     def _hand_over(self, connected: socket.socket, recipient: Stream) -> bool:
+        """Passes a socket to a process on this machine; returns False if that cannot take it."""
         name = f"thinwire-{self._key.random(16).hex()}"
         with linux.listen_locally(name) as server:
             server.settimeout(HANDSHAKE_TIMEOUT)

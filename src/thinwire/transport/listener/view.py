@@ -1,4 +1,4 @@
-"""A client's copy of the names in the folders that it follows."""
+"""A client's copy of the names in the folders that it follows, whose changes a listener reports."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class _Folder:
             self._count += 1
 
     def discard(self, name: str) -> None:
-        if name in self and name not in self._other_names:
+        if name in self and name not in self._other_names:  # The count must now end before it.
             self._other_names.update(map(str, range(int(name), self._count)))
             self._count = int(name)
         self._other_names.discard(name)

@@ -31,6 +31,7 @@ def is_volatile(name: str) -> bool:
 
 def is_ephemeral(name: str) -> bool:
     """Returns whether an object is removed when the session that has created it ends."""
+    # These are the objects directly in steps/present/, which show that a machine is connected.
     return is_volatile(name) and name.split("/")[-3:-1] == ["steps", "present"]
 
 
@@ -92,4 +93,5 @@ class VolatileObjects:
         with self._lock:
             for child in (*names, name):
                 self._objects.pop(child, None)
-        return [*names, *{f"{child.rpartition('/')[0]}/" for child in names} - {name}, name]
+        subfolders = {f"{child.rpartition('/')[0]}/" for child in names} - {name}
+        return [*names, *subfolders, name]

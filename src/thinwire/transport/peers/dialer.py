@@ -1,5 +1,8 @@
 """Sets up a stream between two training processes.
 
+The *listener* is the machine that serves the run, and a *peer port* is any other machine's port.
+On each port, a *switchboard* pairs the two connections that give the same name.
+
 Both processes connect to the listener's port, which always works. If neither runs on the listener's
 machine, they exchange the addresses of their machines' peer ports over that relayed connection, and
 try to connect directly in both directions. A direct connection replaces the relayed one once it has
@@ -104,6 +107,7 @@ class Dialer:
         connected = register(switchboard.await_other_caller(port_stream, ports.is_listener))
         prepare(connected, HANDSHAKE_TIMEOUT)
         stream = Stream(connected, self._key, call.name, call.is_first)
+        # Each side says where it can be called; "" if nowhere. The listener needs no second path.
         stream.say(_LISTENER if ports.is_listener else ports.announced)
         peer_address = stream.hear()
         if ports.is_listener or peer_address == _LISTENER:

@@ -1,4 +1,9 @@
-"""The messages between members, and the network interface, which the simulator also implements."""
+"""The messages between members, and the network interface, which the simulator also implements.
+
+A *member* is a machine of a group that trains together. In an *exchange*, the members combine their
+gradients or updates. A *view* is the list of members from some exchange on, and its *token* is a
+checksum of it. A *shard* is the part of a gradient bucket that one member, its owner, sums.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ class Kind(IntEnum):
     FRAME = 4
     """Everything besides gradients that a member sends in an exchange."""
     NOTE = 5
+    """A few numbers that the members tell each other during a step."""
     WEIGHTS = 6
     LEAVING = 7
     RELEASE = 8

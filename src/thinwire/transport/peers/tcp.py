@@ -3,6 +3,7 @@
     a message's first record    its tag, author, length and timing | its first bytes
     further records             the rest of its bytes
 
+A *record* is the unit that a `Stream` encrypts.
 A message's timing consists of its departure time and the sender's `ClockOffset.least_delay`.
 """
 
@@ -37,6 +38,7 @@ REUSED_SIZES = range(1 << 17, 1 << 26)
 """The message sizes, in bytes, for which the receive buffer is reused for later messages."""
 CLOSE_TIMEOUT = 1.0
 _HEAD = struct.Struct("<BQIIIHQdd")
+"""The five fields of a `Tag`, the author, the length, the departure time and the least delay."""
 _PING = Message(Tag(Kind.PING, 0), 0)
 
 
@@ -55,7 +57,7 @@ class TcpNetwork:
         return connection
 
     def close(self) -> None:
-        for flushes in (True, False):
+        for flushes in (True, False):  # Let the queued messages leave, then end what remains.
             for connection in self._connections:
                 connection.close(flushes)
             deadline = REAL.monotonic() + CLOSE_TIMEOUT
@@ -74,6 +76,7 @@ class TcpConnection:
         self.heard_at = REAL.monotonic()
         self._call = call
         self._traffic = traffic
+        # Each message with the time at which it was queued. None ends the sending thread.
         self._queue: SimpleQueue[tuple[Message, float] | None] = SimpleQueue()
         self._sockets: list[socket.socket] = []
         self._is_closed = False
@@ -138,6 +141,11 @@ class TcpConnection:
                 sock.close()
 
     def _send_all(self, stream: Stream) -> None:
+        """Sends the queued messages until `close`, and pings while there are none.
+
+        A message departs when it is queued, or at `ready_at` if that is later. So the receiver
+        counts a wait behind other messages as time on the link, but not this thread's wake-up.
+        """
         ready_at = REAL.monotonic()
         with suppress(OSError):
             self._write(stream, _PING, ready_at)
@@ -179,7 +187,7 @@ class TcpConnection:
         self.trip = self._clocks.trip
         data = self._receive_rest(record[_HEAD.size :], length, stream)
         if tag[0] != Kind.PING:
-            due = departed + self._clocks.least_delay
+            due = departed + self._clocks.least_delay  # Its earliest arrival, by the local clock.
             self._call.on_message(Message(Tag(*tag), author, data, due, REAL.monotonic()))
 
     def _receive_rest(self, first_bytes: memoryview, length: int, stream: Stream) -> Bytes:
