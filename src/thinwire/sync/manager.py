@@ -13,6 +13,7 @@
 *frame* is the metadata that a member sends beside its gradient. A *review* is an exchange in which
 the members share their timings, and choose the next bit width and shares. A *repair* copies the
 leader's weights to members that have drifted. The *listener* is the machine that serves the store.
+The *leader* is the member that admits newcomers, and a *share* is a machine's part of a batch.
 
 No fault of another machine or of the listener raises an error here. This machine then continues
 with the members that are left, or alone, and meets the others again before a later step. If the
@@ -91,7 +92,7 @@ class Manager:
         )
         self._overlap = BackwardOverlap()
         self._clock = setup.driver.system.monotonic
-        self._orders: Orders | None = None
+        self._orders: Orders | None = None  # The leader's decisions, until a frame carries them.
         self._met_at = -math.inf
         self._view_at_meeting: ClusterView | None = None
         self._exchanged_at = -math.inf
@@ -172,7 +173,8 @@ class Manager:
         self._is_offline = False
         if not member.has_trained and member.fallback is None:
             self._setup.channel.mark(SYNCHRONOUS)  # This machine now has a model to train.
-        member.has_trained |= catch_up is None
+        if catch_up is None:
+            member.has_trained = True
         member.expected = set()
         if self.group is None and catch_up is None:
             member.take_whole_steps()
@@ -235,6 +237,7 @@ class Manager:
         """
         self._overlap.pass_ends()
         info = frame.header.gradient
+        # The members add up undivided gradients. A divisor of 0 means that this one has no share.
         factor = 1.0 if is_sum and info.divisor else info.divisor
         contribution = Contribution(factor / loss_scale, info.is_whole, loss_scale)
         exchanged = self._run(self._exchange(mean, frame, contribution, measurements))
@@ -339,6 +342,7 @@ class Manager:
         if member.group is not None:
             yield from member.show_membership(member.group)
         while True:
+            # A machine that is outbid, or dropped while it leads, comes back here.
             if member.group is None and (catch_up := (yield from self._candidate.find_group())):
                 return catch_up
             if not member.leads or self.is_newcomer:
@@ -466,7 +470,10 @@ class Manager:
         )  # fmt: skip
 
     def _run(self, coroutine: StoreCoroutine[R]) -> R | None:
-        """Runs a coroutine, and returns its result; None if this machine has lost its group."""
+        """Runs a coroutine, and returns its result; None if this machine has lost its group.
+
+        The driver carries out the store requests that the coroutine yields.
+        """
         member = self.member
         drive = self._setup.driver.drive
         try:

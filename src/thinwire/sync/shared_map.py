@@ -1,7 +1,7 @@
 """Shares out items that need no gradient, such as the batches of an evaluation.
 
-Each member computes some items, and sends the results to all others. A caller computes any missing
-results itself, so the members need not agree on anything, and any of them may fail.
+Each member (a machine in the group) computes its `own_items`, and then calls `swap_results`. It
+computes any missing results itself, so the members need not agree on anything, and any may fail.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ def own_items(manager: Manager, items: int, turn: int = 0) -> list[int]:
     """Returns the indices of this member's items. Leftover items rotate with `turn`."""
     member = manager.member
     present = manager.group.members if manager.group else [member.machine]
-    shares = [share * (m in present) for m, share in enumerate(member.assignment.newest.shares)]
+    plan = member.assignment.newest
+    shares = [share if m in present else 0 for m, share in enumerate(plan.shares)]
     return assigned_indices(items, shares, member.machine, turn, least=0)
 
 
@@ -50,7 +51,7 @@ def swap_results(
 ) -> dict[int, Any]:
     """Sends this member's results, and returns the other members' results.
 
-    Results are plain data, keyed by the index of their item.
+    Results are plain data, keyed by their item's index. For `period`, see `Manager.all_gather`.
 
     Raises:
         OtherTask: another member has made a different call.
@@ -68,6 +69,7 @@ def swap_results(
 
 
 def _results_in(note: Bytes, machine: int, task: Task) -> dict[int, Any]:
+    # A message that is no tensor file comes from a member that is in a training step.
     if bytes(note[: len(tensor_file.MAGIC)]) != tensor_file.MAGIC:
         raise OtherTask(machine, Task("a step", 0))
     name, items, results = tensor_file.load(io.BytesIO(note))

@@ -1,12 +1,15 @@
 """Runs one member's gradient exchanges with its group, and handles members that fail.
 
-An *exchange* is one all-reduce. A *view* lists the group's members from some exchange on. A *frame*
-is the metadata that a member sends beside its gradient, and a *note* is a small message between two
-exchanges. The *listener* is the machine that serves the run's store.
+An *exchange* is one all-reduce. A *view* lists the group's members from some exchange on, and its
+*token* is a checksum that identifies it. A *frame* is the metadata that a member sends beside its
+gradient, and a *note* is a small message between two exchanges. The *listener* is the machine that
+serves the run's store. A `StoreCoroutine` yields requests to that store, or a `Pause`, and its
+caller's `Driver` carries them out.
 
-While nothing fails, a member only sends messages and waits for messages. It contacts the listener
-when a connection has ended, when the heartbeats show a member as gone, or when a member has voted.
-All members then agree on a new view, as view.py describes, and continue in that view.
+While nothing fails, a member only sends messages and waits for messages, in `_wait`. It *votes* in
+the store to give up its view when a connection has ended, when the heartbeats show a member as
+gone, or when another has voted. All members then agree on a new view (see view.py), and continue in
+it.
 """
 
 from __future__ import annotations
@@ -55,7 +58,10 @@ class Exchanged(NamedTuple):
 
 
 class StepGroup:
-    """One machine's side of a group. Any coroutine may raise `Dropped`.
+    """One machine's side of a group. Any coroutine may raise `Dropped`, if a new view omits it.
+
+    In each step, `Manager` may call `begin_early`, and then calls `exchange`. All other methods
+    run between two exchanges, except `expel`, which follows a failed one.
 
     Args:
         machine: this machine's number.
@@ -140,12 +146,13 @@ class StepGroup:
             if reduction is None or reduction.mean.layout != mean.layout:
                 reduction = self._new_reduction(mean, bits)
             reduction.mean = mean
-            view = self.view.token
-            kept_kinds = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
+            token = self.view.token
+            # A member that fails to complete this exchange can do so from these messages.
+            kept_kinds = (Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD)
             if frames := (yield from self._attempt(reduction, frame(), contribution)):
                 self.notes = 0
                 self.newcomers -= frames.keys()
-                return Exchanged(frames, view, self.mailbox.exchange_ends(view, kept_kinds))
+                return Exchanged(frames, token, self.mailbox.exchange_ends(token, kept_kinds))
         return None
 
     def dismiss(self, machines: Collection[int]) -> None:
@@ -164,7 +171,11 @@ class StepGroup:
     def _attempt(
         self, reduction: Reduction, frame: StepFrame, contribution: Contribution
     ) -> StoreCoroutine[Frames | None]:
-        """Runs a reduction, and returns its frames; None if it must be repeated in a new view."""
+        """Runs a reduction, and returns its frames; None if it must be repeated in a new view.
+
+        If the new view begins after this exchange, some member has already applied the mean. The
+        same reduction then continues, with the messages that such a member, the *donor*, forwards.
+        """
         coroutine = reduction.run(frame, contribution)
         index = self.index
         frames: Frames | None = None
@@ -183,6 +194,7 @@ class StepGroup:
         return frames
 
     def _compare_routes(self) -> StoreCoroutine[None]:
+        """Sets `routes` from all members' relayed connections, unless the view changes first."""
         connections = self.mailbox.connections
         tag = Tag(Kind.ROUTES, self.index, self.view.token)
         if not (yield from self._wait(self._unconnected)):
@@ -205,7 +217,7 @@ class StepGroup:
         }
 
     def _forget_routes(self) -> None:
-        self.routes = None if len(self.members) > 2 else Routes()
+        self.routes = None if len(self.members) > 2 else Routes()  # A pair needs no shard owners.
 
     # Between two exchanges.
 
@@ -213,6 +225,7 @@ class StepGroup:
         self, data: Bytes, authors: Collection[int], period: int, timeout: float = math.inf
     ) -> StoreCoroutine[dict[int, Bytes]]:
         """Sends a note, and returns it together with the equally numbered notes of `authors`."""
+        # Numbers start again at 0 after an exchange, and when `period` has grown.
         tag = max(self._next_note, Tag(Kind.NOTE, self.index, key=period))
         self._next_note = tag._replace(number=tag.number + 1)
         self.notes += 1
@@ -295,6 +308,7 @@ class StepGroup:
                 awaited -= self._quorum.gone(self.view, awaited, waited)
                 if not awaited:
                     break
+                # Vote only for a member that is stuck in the last exchange, and may need a donor.
                 if (yield from self._quorum.must_vote(self.view, self.index - 1, ())):
                     yield from self._change_view(waited)
                 else:
@@ -326,6 +340,7 @@ class StepGroup:
                 continue
             polled_at = time
             self._close_dead_connections()
+            # Beyond `VOTE_TIMEOUT`, a member that has finished training would count as gone.
             waited = min(time - start_time, VOTE_TIMEOUT) if is_in_transit else time - start_time
             if self._quorum.gone(self.view, missing, waited):
                 break
@@ -357,12 +372,14 @@ class StepGroup:
         return set(filter(self.mailbox.is_connected, self.mailbox.connections))
 
     def _change_view(self, waited: float, admitted: Members = ()) -> StoreCoroutine[None]:
+        """Votes, and adopts the agreed view. `waited` seconds count toward the timeouts."""
         mailbox = self.mailbox
         if not admitted and all(mailbox.leaving.get(m) == self.index for m in mailbox.connections):
             # Nobody is left to agree with, and the listener may have left, too.
             self.dismiss(list(mailbox.connections))
             if self.view.exchange <= self.index:
                 return
+        # A connection that has "failed" was never open, unlike a "broken" one.
         failed = {
             m for m, connection in mailbox.connections.items() if connection.state == "failed"
         }

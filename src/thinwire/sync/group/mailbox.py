@@ -1,5 +1,6 @@
 """A member's connections to the others, and the messages of its latest two exchanges.
 
+An *exchange* is one all-reduce, and a *view* lists the members from some exchange on; see view.py.
 The previous exchange's messages are kept so that they can be forwarded to a member that has missed
 them. A member that leaves announces it, and waits until each other member has sent it a *release*,
 which says that none of its messages is still needed.
@@ -46,9 +47,10 @@ class Mailbox:
         self._network = network
         self._wake = wake
         self._sending_order: list[int] = []
+        # The connections' threads fill `_inbox`. Readers move its messages to `_messages`.
         self._inbox: deque[Message] = deque()
         self._messages: dict[Tag, dict[int, Bytes]] = {}
-        self._timed_messages: list[Message] = []
+        self._timed_messages: list[Message] = []  # Their arrival times measure the link.
         self._dismissed: dict[int, Connection] = {}
         # The messages announced since the last exchange, which are resent on each new connection.
         self._announced: list[Message] = []

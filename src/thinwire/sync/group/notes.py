@@ -1,8 +1,8 @@
 """Notes: a few numbers that machines send each other during a step.
 
-They are needed if a machine's loss depends on the other machines' divisors, or if a script reads
-its loss before the backward pass. The k-th notes of all machines belong together if they have the
-same topic. If the topics differ, the machines take the rest of the step without notes.
+They are needed if a machine's loss depends on the other machines' divisors (the counts that their
+losses average over), or if a script reads its loss before the backward pass. The k-th notes of all
+machines belong together if they have the same topic. If not, the rest of the step has no notes.
 """
 
 from __future__ import annotations

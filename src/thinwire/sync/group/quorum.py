@@ -1,7 +1,12 @@
 """One member's part in agreeing on a view: it votes, and decides whom not to wait for.
 
-A *view* lists a group's members, and view.py describes the protocol. A *presence* is an object in
-the listener's store that exists while a member is connected to the listener.
+A *view* lists a group's members, and a member *votes* to give it up; view.py describes the
+protocol. The *listener* is the machine that serves the store. A *presence* is an object in that
+store that exists while a member is connected to it. An *incarnation* is one start of a machine.
+
+`StepGroup` polls `gone` and `must_vote` while it waits, and calls `agree` if either says so. The
+coroutines yield store requests such as `Create`, and get the answers; see
+coordination/store/calls.py.
 """
 
 from __future__ import annotations
@@ -160,6 +165,9 @@ class Quorum:
     ) -> StoreCoroutine[View]:
         """Votes, and returns the next view.
 
+        Until some member has proposed that view, each pass of the loop finds the members whose
+        votes are still worth waiting for. If there are none, this member proposes it.
+
         Args:
             view: the view that this member gives up.
             vote: this member's vote.
@@ -193,8 +201,10 @@ class Quorum:
             # its heartbeats arrive, it may just be in a long step, or be sending its state.
             if self._not_back & disconnected_since.keys():
                 self._not_back -= yield from self._read_ungrouped()
-            absent = {*(disconnected_since.keys() - self._not_back), *late} - {*ballot.present}
+            suspects = {*(disconnected_since.keys() - self._not_back), *late}
+            absent = suspects - {*ballot.present}
             absent_since = {m: absent_since.get(m, time) for m in absent}
+            # Give up at once on two signs of a fault, and after a timeout on one.
             awaited -= disconnected_since.keys() & late
             awaited -= {m for m, since in disconnected_since.items() if time - since > VOTE_TIMEOUT}
             awaited -= {m for m, since in absent_since.items() if time - since > RECONNECT_SECONDS}
@@ -216,6 +226,7 @@ class Quorum:
             yield Remove(tuple(f"{PRESENT}/{name}" for name in old_names))
 
     def _propose(self, view: View, ballot: _Ballot) -> StoreCoroutine[None]:
+        """Stores the view that follows from the votes, unless another member has been faster."""
         if self._machine in ballot.left:
             raise Dropped
         voted = {m: exchange for m, exchange in ballot.voted.items() if m not in ballot.left}
@@ -237,14 +248,13 @@ class Quorum:
             yield Create(f"{view.previous_folder}/{NEXT}", view.to_bytes())
         yield from self.show_presence(view)
         members = {(machine, incarnation) for machine, incarnation in view.members}
-        presences = [
-            presence for presence in (yield from read_presences()) if presence[:2] in members
-        ]
+        all_presences = yield from read_presences()
+        presences = [p for p in all_presences if (p.machine, p.incarnation) in members]
         present = {presence.machine for presence in presences if presence.token == view.token}
-        elsewhere = {
-            presence.machine for presence in presences if presence.number >= view.number
-        } - present
+        not_behind = {presence.machine for presence in presences if presence.number >= view.number}
+        elsewhere = not_behind - present
         self._not_back -= {presence.machine for presence in presences}
+        # A vote is named "<machine>.<exchange>", and a departure "<machine>.left".
         pairs = [name.split(".") for name in sorted(names) if name != NEXT]
         voted = {int(machine): int(suffix) for machine, suffix in pairs if suffix != LEFT}
         left = [int(machine) for machine, suffix in pairs if suffix == LEFT]

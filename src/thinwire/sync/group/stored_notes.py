@@ -1,12 +1,15 @@
 """Carries notes through the store, for ranks that have no connection to other machines.
 
-    notes/0/2.81723.0.120.1    from rank 0 of an incarnation of machine 2: its second note after
-                               step 120 of optimizer 0
+    notes/0/2.81723.0.120.1    from rank 0 of machine 2, in its incarnation (start) 81723: the
+                               second note after step 120 of optimizer 0
 
 A *note* is a few numbers that machines send each other during a step; see notes.py. Local steps and
 machines with several ranks send theirs through the store. No message marks the end of a step here,
 so waits are bounded: a machine whose note has not arrived is left out until it is at the same step
 again.
+
+The coroutines yield store requests such as `Create`, and get the answers from a driver; see
+coordination/store/calls.py.
 """
 
 from __future__ import annotations
@@ -61,13 +64,13 @@ class NoteFolder:
         self._identity = identity
         self._folder = f"{NOTES}/{rank}"
         self._view = view
-        self._turn = Turn(-1, 0)
+        self._turn = Turn(-1, 0)  # The turn of the latest call; at first, one before all others.
         self._posted: deque[str] = deque()
 
     def all_gather(
         self, step: Turn, active_machines: Collection[int], note: bytes, timeout: float
     ) -> StoreCoroutine[dict[int, bytes]]:
-        """Returns the note of each machine that has one.
+        """Returns the note of each machine that has one. The k-th calls of a step belong together.
 
         Args:
             step: the first turn of the current step.
@@ -85,9 +88,8 @@ class NoteFolder:
         if machine in active_machines:
             local_notes[machine] = note
             yield from self._post(note)
-        return local_notes | (
-            yield from self._collect({*active_machines} - {machine}, previous, timeout)
-        )
+        remote_notes = yield from self._collect({*active_machines} - {machine}, previous, timeout)
+        return local_notes | remote_notes
 
     def _name(self, machine: int, incarnation: int) -> str:
         return f"{self._folder}/" + ".".join(map(str, (machine, incarnation, *self._turn)))
@@ -102,26 +104,32 @@ class NoteFolder:
     def _collect(
         self, machines: set[int], previous: Turn, timeout: float
     ) -> StoreCoroutine[dict[int, bytes]]:
+        """Polls for this turn's notes, until each machine has answered, ended or timed out."""
         start_time = yield from now()
         notes_by_machine: dict[int, bytes] = {}
         while True:
             view = self._view()
             peers = {m: view.peers[m] for m in sorted(machines) if m in view.peers}
             newest = _newest_turns((yield Names(self._folder)), peers)
+            # A machine that has reached this rank's previous turn has caught up.
             self.missed -= {m for m, turn in newest.items() if turn >= previous}
+            # A machine that is past this turn may have no note for it, and will post none.
             arrived = [m for m, turn in newest.items() if turn >= self._turn]
             notes = yield Get(tuple(self._name(m, peers[m].incarnation) for m in arrived))
             notes_by_machine |= {m: note for m, note in zip(arrived, notes, strict=True) if note}
-            machines = {m for m, peer in peers.items() if _trains(peer)} - {*arrived} - self.missed
+            training = {m for m, peer in peers.items() if _trains(peer)}
+            machines = training - {*arrived} - self.missed  # Only these are polled again.
             waited = (yield from now()) - start_time
             if waited >= timeout:
                 self.missed |= machines
             if not (machines - self.missed and view.is_connected):
                 return notes_by_machine
+            # A step waits for this, so poll fast at first, and back off by a quarter of the wait.
             yield Pause(min(MAX_POLL, MIN_POLL / 4 + waited / 4))
 
 
 def _newest_turns(names: Iterable[str], peers: dict[int, Peer]) -> dict[int, Turn]:
+    """Returns each peer's latest turn, ignoring the notes of its earlier incarnations."""
     newest: dict[int, Turn] = {}
     for match in filter(None, map(_NAME.fullmatch, names)):
         machine, incarnation, *numbers = map(int, match.groups())

@@ -6,15 +6,17 @@
     steps/present/2.81723.3.907  exists while that incarnation of machine 2 is in that view, and is
                                  connected to the listener
 
-A member that has voted completes no further exchange in that view. Once all have voted or are gone,
-each proposes the next view. The listener creates an object only once, so the first proposal wins.
+The *listener* is the machine that serves the store, an *exchange* is one all-reduce, and an
+*incarnation* is one start of a machine. A member *votes* to give up a view, and then completes no
+further exchange in it. Once all have voted or are gone, each proposes the next view. The listener
+creates an object only once, so the first proposal wins.
 
 The store may lose these objects, or another machine's store may take its place. Each member then
 writes its own objects again. Two stores may decide on different successors of a view, so names and
 messages carry a view's *token*, here 907, which is a checksum of the view and of its history. A
 member adopts only one successor, so members of two such *rival* views never exchange gradients.
 
-An exchange needs a frame from every member, so two votes differ by at most one exchange. If they
+An exchange needs a message from every member, so two votes differ by at most one exchange. If they
 differ, a member that has completed the exchange forwards its messages. Otherwise all repeat it.
 """
 
@@ -109,6 +111,7 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
     """
     exchange = max(vote.exchange for vote in votes.values())
     ahead = {machine: vote for machine, vote in votes.items() if vote.exchange == exchange}
+    # A voter stays unless one that is ahead has dismissed it.
     staying = sorted(set(votes).intersection(*(vote.members for vote in ahead.values())))
     admitted = [list(member) for vote in ahead.values() for member in vote.admitted]
     earlier_newcomers = {machine for vote in ahead.values() for machine in vote.newcomers}
@@ -129,4 +132,4 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
         ],
         previous_token=view.token,
     )
-    return new_view._replace(token=crc32(new_view.to_bytes()) or 1)
+    return new_view._replace(token=crc32(new_view.to_bytes()) or 1)  # 0 stands for no view.

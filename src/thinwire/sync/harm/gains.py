@@ -33,6 +33,7 @@ def gain_of(
     if rate is None:
         return None
     momentum: float = group.get("momentum", 0.0)
+    # Momentum applies a gradient 1 / (1 - momentum) times in all; Adam's running mean, once.
     if isinstance(optimizer, SGD):
         dampening: float = group["dampening"] if momentum else 0.0
         return rate * (1 - dampening) / (1 - momentum)
@@ -45,7 +46,7 @@ def gain_of(
         return None
     decay = group["betas"][1] if "betas" in group else group["alpha"]
     moment = moment.reshape(-1)[sample].to(gradient).lerp(gradient.square(), 1 - decay)
-    if "betas" in group:
+    if "betas" in group:  # Adam's bias correction, as of the coming step.
         moment = moment / (1 - decay ** (state.get("step", group.get("step", 0)) + 1))
     # The smallest float32 keeps an element without any gradient from dividing 0 by 0.
     denominator: Tensor = moment.sqrt() + max(group.get("eps", 0.0), 1e-30)

@@ -4,8 +4,10 @@ A run starts at a safe width, because harm in its first steps lasts. It earns a 
 the cost stays far below the limit, and gives it up as soon as the cost exceeds the limit. After
 each such failure it waits longer before it tries again.
 
-The *floor* is the narrowest width that the run may use, and a *reading* is the result of a probe;
-see probe.py. All members get the same readings, and so keep the same `Guard`.
+A *width* is a number of bits per gradient element, and the *floor* is the narrowest one that the
+run may use. A *reading* is the result of a probe, which measures what compression costs the loss;
+see probe.py. All members get the same readings with an exchange (one all-reduce), and so keep the
+same `Guard`.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ LONG_PATIENCE = 64
 INTERVAL = 8
 """Every step is probed after a change of the width and after an alarming reading, else one in 8."""
 SMOOTHING = 8
+"""The running means cover about this many readings."""
 MAX_READING = 6.0
 """A reading counts with at most this multiple of the limit, so that one outlier changes nothing."""
 READINGS_OF_TRUST = 16
@@ -113,6 +116,7 @@ class Guard(NamedTuple):
             bits: the width that the group uses.
             index: the exchange whose frames have carried the readings.
         """
+        # The probe ran before exchange `index - 1`, on the residuals that `index - 2` had left.
         if index - 1 <= self.since:
             return self  # The residuals were those of another width.
         if not all(reading.is_known for reading in readings):
@@ -144,6 +148,7 @@ class Guard(NamedTuple):
         )
 
     def _raised_above(self, bits: float) -> Guard:
+        """Returns the guard after a failure: with a floor above `bits`, and more patience."""
         floor = min((width for width in LADDER if width > bits), default=bits)
         if floor <= self.floor:
             return self

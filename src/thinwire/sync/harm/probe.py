@@ -5,7 +5,8 @@ still owe. To first order, taking that step would lower the loss by
 
     sum over the elements of (gain * residual * gradient)
 
-A machine's own gradient comes from samples that the residual has not seen, so it can stand for the
+The *gain* is how far the optimizer moves a weight for one unit of gradient; see gains.py. A
+machine's own gradient comes from samples that the residual has not seen, so it can stand for the
 true one. The sum over all machines is then the group's cost, and no vector has to be exchanged.
 
 Only a sample of the elements is read, in a bounded number of launches. The result reaches the host
@@ -58,6 +59,7 @@ class HarmProbe:
 
     def __init__(self, mean: GradientMean, number: int) -> None:
         self._samples = _draw_samples(mean, number)
+        # One gradient's norm stands for all: before the exchange, after it, and after clipping.
         self._reference = mean.sampled_param
         self._local_norm = self._reference_norm()
         self._mean_norm = self._local_norm
@@ -153,5 +155,5 @@ def _draw_samples(mean: GradientMean, number: int) -> list[_Sample]:
 
 def _spread(size: int, count: int, phase: float) -> slice:
     """Returns about `count` evenly spaced elements, with an offset from `phase` in [0, 1)."""
-    stride = size // count | 1  # An odd stride reaches all columns.
+    stride = (size // count) | 1  # An odd stride reaches all columns.
     return slice(int(phase * stride), size, stride)

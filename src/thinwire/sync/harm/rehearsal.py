@@ -17,6 +17,8 @@ from thinwire.sync.reducer.mean import GradientMean
 class Rehearsal:
     """Compresses a machine's own gradients with the fewest bits that a `Guard` allows.
 
+    Each step calls `compress` in place of an all-reduce, and then `optimizer_steps`.
+
     Attributes:
         bits: the width of the next step.
         steps: the number of gradients that it has compressed.
@@ -46,7 +48,7 @@ class Rehearsal:
         for bucket, body in enumerate(bodies):
             mean.apply(bucket, [body], self.bits, weight, MeanScaling(1.0, loss_scale))
         if self._probe is not None:
-            self._probe.mean_arrives(weight, 1.0, 1.0, loss_scale, loss)
+            self._probe.mean_arrives(weight, 1.0, 1.0, loss_scale, loss)  # Both divisors are 1.
         if reading is not None:
             guard = guard.after([reading], self.bits, index)
         least = max(guard.floor, fewest_bits(mean.shapes))

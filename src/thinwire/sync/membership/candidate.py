@@ -1,7 +1,8 @@
 """A machine without a group keeps training if it has the best bid, or else asks to be admitted.
 
 A *bid* says how advanced a machine's model is, a *want* is a request to be admitted, and an *offer*
-is the leader's answer; see meeting.py.
+is the leader's answer; see meeting.py. All are objects in the run's store: the coroutines yield
+requests such as `Create`, and get the answers. A *state* is the weights and the optimizer state.
 
 A machine that gets no share of the batch *stands by*, for any reason through `Candidate.stand_by`.
 It must keep bidding meanwhile, so it waits in `find_group`.
@@ -57,6 +58,7 @@ FIRST_BID_TIMEOUT = 600.0
 HAS_ROUNDS = "the run has taken local steps before"
 CANNOT_SPLIT = "the script's steps cannot be split"
 MAX_STALLS = 2
+"""The user is warned once a script has not gained on the run at this many offers in a row."""
 STAYS_BEHIND = (
     "this machine is %d steps behind, and its script runs through them no faster than the run "
     "takes new ones, so it has not joined. To add it, stop the run and start both machines again"
@@ -134,6 +136,9 @@ class Candidate:
     def find_group(self) -> StoreCoroutine[CatchUp | None]:
         """Returns when this machine has the best bid, or has got an answer to its want.
 
+        `Manager.meet` calls this. Each pass of the loop reads the bids, and then follows an offer,
+        posts a want, or pauses. The result is None if the machine continues from its own weights.
+
         Raises:
             ConfigError: this machine is new, and the run cannot admit it.
         """
@@ -149,7 +154,7 @@ class Candidate:
         is_new = self.freshness is Freshness.UNKNOWN
         if is_new and self._setup.local_steps != "allowed":
             yield from insist(self._setup.identity)
-        want = ""
+        want = ""  # The name of this machine's unanswered want.
         has_waited = self.freshness is not Freshness.CURRENT
         while member.fallback is None:
             yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
@@ -167,9 +172,11 @@ class Candidate:
                 want = ""
                 continue
             member.fall_back((yield from read_why_local()))
+            # Only a run with local steps writes `SETTINGS` to the store.
             if member.fallback is None and (is_outbid or is_new) and SETTINGS in (yield Names("")):
                 member.fall_back(HAS_ROUNDS)
             if not (is_outbid or awaited):
+                # Withdraw the want by answering it. That fails if the leader has answered first.
                 if not want or (yield Create(f"{OFFERS}/{want}", WITHDRAWN)):
                     break
                 continue  # This machine has just been admitted.
@@ -256,6 +263,7 @@ class Candidate:
         return self.freshness in (Freshness.UNKNOWN, Freshness.CURRENT)
 
     def _is_outbid(self, bids: Mapping[int, Bid]) -> StoreCoroutine[bool]:
+        """Posts or renews this machine's bid, and returns whether another one is better."""
         bidder = self._member.bidder
         # A machine that has only received a state must not take over from the sender.
         standing = Standing.ALONE if self._has_own_model else Standing.STANDS_BY
@@ -307,6 +315,7 @@ class Candidate:
             yield Remove((f"{WANTS}/{name}",))
 
     def _probe(self) -> StoreCoroutine[None]:
+        """Times a test transfer to the listener, whose result goes into the next want."""
         if self._needs_probe and not self.standby.trainers:
             self._needs_probe = False
             yield from self._member.link.probe(self._replica.costs(2).entries)
@@ -352,6 +361,7 @@ class Candidate:
         if reason := offer.why_later or self._why_behind(offer):
             yield from self.stand_by({offer.leader}, reason)
             return None
+        # An offer without a view only lets the script catch up, after which it asks again.
         if offer.view:  # Enter before the download, since the members are already connecting.
             yield from member.enter(View(*offer.view))
         state = None

@@ -1,8 +1,10 @@
 """Applies the outcome of an exchange: the leader's orders, a review, and which members stay.
 
-All members derive the same outcome from the same frames, so they need no further message.
-A *frame* is the metadata that a member sends beside its gradient. A *review* chooses the next bit
-width and shares from the members' timings; see review.py.
+An *exchange* is one all-reduce, and a *frame* is the metadata that a member sends beside its
+gradient. All members derive the same outcome from the same frames, so they need no further message.
+A *review* chooses the next bit width and shares from the members' timings; see review.py. A *check*
+compares their weights; see state/drift.py. A member that *stands by* leaves, and asks to be
+admitted again later.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ CHECK_PRECISION = "Use the same precision on all machines, and run `thinwire doc
 
 
 class ExchangeDecisions:
-    """Applies the outcome of each exchange to one machine."""
+    """Applies each exchange's outcome. `Manager` calls `exchange_ends` unless `is_routine`."""
 
     def __init__(
         self, member: Member, candidate: Candidate, reviewer: Reviewer, repairs: Repairs
@@ -79,17 +81,18 @@ class ExchangeDecisions:
         frames = exchanged.frames
         headers = frames.headers
         too_slow: set[int] = set()
-        if not frames.is_void:
+        if not frames.is_void:  # A void exchange has changed no gradient.
             self._reviewer.watch_harm(group, exchanged)
         if frames.reports:
             too_slow = self._reviewer.review(group, exchanged, measurements.workload())
         elif any(header.report for header in headers.values()):
-            self._reviewer.request()
+            self._reviewer.request()  # A review needs the reports of all members.
         for header in headers.values():
             self.follow(header.orders)
         diverged = self._diverged_members(frames)
         staying = headers.keys() - too_slow - diverged.keys()
         dissolves = any(header.orders and header.orders.dissolves for header in headers.values())
+        # Decide whom this machine waits for before its next step, and then whether it leaves.
         if member.machine in too_slow:
             cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
             reason = CANNOT_SPLIT if member.why_alone else NO_GAIN
@@ -103,6 +106,7 @@ class ExchangeDecisions:
             yield from member.leave_group()
             yield from declare_local(member.fallback.why)
         elif member.machine not in staying or len(staying) < 2 or dissolves:
+            # The optimizer step that follows this exchange still belongs to the group.
             member.steps_alone_from(member.setup.replica.position + 1)
             # Update the bid first, or the others would ask this machine for its state.
             yield from member.bid(
@@ -125,9 +129,8 @@ class ExchangeDecisions:
             self._member.stop_splitting(drift.fault)
         if self._member.fallback is not None:
             return {}
-        diverged = dict.fromkeys(frames.missed_steps(), MISSED_STEP) or (
-            drift.broken if drift else {}
-        )
+        have_missed = dict.fromkeys(frames.missed_steps(), MISSED_STEP)
+        diverged = have_missed or (drift.broken if drift else {})
         for machine, reason in diverged.items():
             log_warning("machines-differ", "machine %d gets a new state, since %s", machine, reason)
         return diverged

@@ -2,7 +2,11 @@
 
 A *bid* says how advanced a machine's model is, a *want* is a request to be admitted, and an *offer*
 is the answer; see meeting.py. A machine that *stands by* is idle, and asks again later. A
-newcomer's *gap* is the number of steps by which its script is behind the run.
+newcomer's *gap* is the number of steps by which its script is behind the run. A *state* is the
+weights and the optimizer state.
+
+`Manager.meet` calls `lead` between two steps. Its coroutines yield store requests such as `Names`,
+and get the answers. A reason (`why_...`) is a text for the user, and is empty if it does not apply.
 """
 
 from __future__ import annotations
@@ -155,6 +159,7 @@ class Leader:
                 "state", want.machine, want.trained, group.members, self._replica.position,
             )  # fmt: skip
             return True
+        # Of two groups, the one that has the lowest machine number stays.
         other_views: defaultdict[int, set[int]] = defaultdict(set)
         for presence in (yield from read_presences()):
             if presence.machine not in group.members and presence.token != group.view.token:
@@ -173,7 +178,8 @@ class Leader:
     def _refuse_mismatches(self, wants: Wants) -> StoreCoroutine[str]:
         """Refuses and removes the wants of other programs, or returns why they need local steps."""
         for name, want in list(wants.items()):
-            if want.has_local_steps == (self._setup.local_steps == "impossible"):
+            has_local_steps = self._setup.local_steps != "impossible"
+            if want.has_local_steps != has_local_steps:
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
             elif mismatch := self._replica.mismatch(want.signature, want.machine):
                 refusal = yield from self._why_not_local(mismatch)
@@ -191,6 +197,7 @@ class Leader:
             for name, want in wants.items():
                 yield from self._turn_away(name, want, Offer({}, why_alone=why_alone))
             return ""
+        # Turn away the slowest link until the rest is fast enough, unless local steps are better.
         while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
             reason = why_local(costs)
             if self._member.why_intolerant() or (yield from self._why_not_local(reason)):
@@ -230,6 +237,7 @@ class Leader:
         return reason
 
     def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
+        """Estimates the costs of a step with these machines added, on the slowest of all links."""
         machines = len(wants) + self._member.machines
         links = [MeasuredLink(*want.link) for want in wants] + [self._member.link.probed]
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
@@ -241,6 +249,7 @@ class Leader:
         return costs._replace(link=link, min_bits=min_bits, is_asked=any(asked_bits))
 
     def _why_not_local(self, reason: str) -> StoreCoroutine[str]:
+        """Returns a refusal if some machine rules out the local steps that `reason` calls for."""
         if self._setup.local_steps == "impossible":
             return reason
         if self._setup.local_steps == "forbidden":
@@ -297,6 +306,7 @@ class Leader:
         up_to_date = {
             n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)
         }
+        # These have a state already, and need a new one only when they are admitted.
         catching_up = {n for n, w in wants.items() if w.has_state and n not in admitted}
         outdated = wants.keys() - up_to_date - catching_up
         streamed = {name for name in outdated if not wants[name].needs_stored_state}
@@ -316,6 +326,7 @@ class Leader:
         paths = {name: STREAMED if name in streamed else stored_state.path for name in outdated}
         offer = Offer(replica.steps, "", *member.assignment.to_json(), member.machine)
         offer = offer._replace(lineage=member.lineage.branches)
+        # A machine that is far behind gets an offer without a view. It catches up, and asks again.
         for name in sorted(wants.keys() - admitted.keys()):
             if not (yield from self._offer(name, wants[name], offer, paths.get(name, ""))):
                 streamed.discard(name)
@@ -355,6 +366,7 @@ class Leader:
         return want.has_state and admission.needs_a_pause(gap, previous_gap, len(steps))
 
     def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
+        """Creates a group of only this machine, and removes old groups if none is in use."""
         member = self._member
         if not (yield from read_presences()):
             old_groups = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))

@@ -59,5 +59,6 @@ class Lineage:
         return max(0, position - max(forks or starts))
 
     def _ends(self, position: int) -> dict[Branch, int]:
+        """Returns the position at which each branch ends; the last one ends at `position`."""
         ends = [*(branch.first for branch in self.branches[1:]), position]
         return dict(zip(self.branches, ends, strict=False))

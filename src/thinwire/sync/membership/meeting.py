@@ -1,8 +1,8 @@
 """The rendezvous (or *meeting*) in which machines find each other for synchronous steps.
 
 A *bid* says how advanced a machine's model is. A *want* is a request to be admitted to a group, and
-an *offer* is the answer. An *incarnation* is one start of a machine. They appear in the listener's
-store under these names:
+an *offer* is the answer. An *incarnation* is one start of a machine. The coroutines yield requests
+such as `Create` to the store that one machine, the *listener*, serves. It holds these objects:
 
     steps/bids/2.81723.1.120    the `Bid` of machine 2; it holds only `PROTOCOL`
     steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
@@ -91,7 +91,7 @@ class Bidder:
         self.local_bid: Bid | None = None
         self._identity = identity
         self._channel = channel
-        self._protocols: dict[tuple[int, int], bytes] = {}
+        self._protocols: dict[tuple[int, int], bytes] = {}  # By machine and incarnation.
 
     def read(self) -> StoreCoroutine[dict[int, Bid]]:
         """Returns the best bid of each other machine that can answer."""
@@ -106,14 +106,20 @@ class Bidder:
         peers = self._channel.view().peers
         running = {m: peer.incarnation for m, peer in peers.items() if can_answer(peer)}
         valid = (bid for bid in bids if running.get(bid.machine) == bid.incarnation)
+        # A machine has two bids while it replaces one. The stronger comes last, and so is kept.
         return {bid.machine: bid for bid in sorted(valid, key=lambda bid: bid.strength)}
 
     def incompatible_machines(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[int]]:
         """Returns the machines whose synchronous steps have another protocol."""
         for bid in bids.values():
-            if bid[:2] not in self._protocols and (data := (yield from get(bid.name))) is not None:
-                self._protocols[bid[:2]] = data
-        return [m for m, bid in bids.items() if self._protocols.get(bid[:2], PROTOCOL) != PROTOCOL]
+            key = bid.machine, bid.incarnation
+            if key not in self._protocols and (data := (yield from get(bid.name))) is not None:
+                self._protocols[key] = data
+        return [
+            m
+            for m, bid in bids.items()
+            if self._protocols.get((bid.machine, bid.incarnation), PROTOCOL) != PROTOCOL
+        ]
 
     def post(self, standing: Standing, position: int) -> StoreCoroutine[None]:
         """Replaces this machine's bid."""

@@ -1,7 +1,9 @@
 """One machine's membership state in a run, which `Candidate` and `Leader` share.
 
 A *bid* says how advanced a machine's model is; see meeting.py. A *position* is a number of
-optimizer steps. A *presence* shows in the store that a member is connected; see group/view.py.
+optimizer steps. A *presence* shows in the store that a member is connected; see group/view.py. An
+*incarnation* is one start of a machine, and a *width* is a number of bits per gradient element. A
+`StoreCoroutine` yields requests to the run's store, which `Setup.driver` carries out.
 """
 
 from __future__ import annotations

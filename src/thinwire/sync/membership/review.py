@@ -10,7 +10,9 @@ asks to be admitted again later. One thing is decided at a time:
     costs/machine_search.py     whether fewer machines are faster
 
 All other steps replay the last review's decisions, and their frames carry no measurements. Every
-member derives the same decisions from the same reports, so a review needs no further message.
+member derives the same decisions from the same reports, so a review needs no further message. A
+*trial* is a few steps at another width, or with fewer machines, that are timed against the usual
+ones.
 """
 
 from __future__ import annotations
@@ -72,6 +74,9 @@ class Measurements(NamedTuple):
 
 class Reviewer:
     """Schedules and runs one member's reviews.
+
+    `is_due` is asked before an exchange (one all-reduce). `exchange_ends`, `watch_harm` and
+    `review` follow it in this order, when `group.index` already names the next exchange.
 
     Attributes:
         solo_step: this member's part in the next step, if a review has made that a solo step,
@@ -145,8 +150,9 @@ class Reviewer:
         member = self._member
         frames = exchanged.frames
         reports = frames.reports
+        # A step has one exchange for each optimizer.
         exchanges = max(1, *(report.link.exchanges for report in reports.values()))
-        count = max(1, round(self._begin(group, exchanged) / exchanges))
+        elapsed_steps = max(1, round(self._begin(group, exchanged) / exchanges))
         for report in reports.values():
             member.stop_splitting(report.why_alone)
         if member.why_alone:
@@ -157,7 +163,7 @@ class Reviewer:
         if before.newest.how == TRIAL:
             assignment = self._continue_trial(steps, reports, workload)
         else:
-            assignment = self._next_assignment(frames, workload, count)
+            assignment = self._next_assignment(frames, workload, elapsed_steps)
             if assignment.newest.number == before.newest.number and self._is_measured(reports):
                 assignment = self._search(group, assignment, steps, reports, workload)
         member.assignment = assignment._replace(plans=assignment.plans[-KEPT_PLANS:])
@@ -165,6 +171,7 @@ class Reviewer:
             return set()
         if assignment.newest.number != before.newest.number:
             self.machines = self.machines.afresh()
+        # Until all is settled, every exchange is a review; see `_begin`.
         elif self._is_measured(reports) and self.widths.is_settled and self.machines.period:
             self._schedule(group.index, reports, exchanges)
         if any(report.is_last_step for report in reports.values()):
@@ -304,6 +311,7 @@ class Reviewer:
         self.widths = search
 
     def _watch_for_local_steps(self, steps: Sequence[GroupStep], reports: Reports) -> None:
+        """Switches to local steps once they would have been clearly faster for long enough."""
         costs = self._member.costs
         if any(report.link.is_fixed for report in reports.values()):
             return
@@ -353,9 +361,10 @@ class Reviewer:
         return is_timed and plan.active_machines == [*reports]
 
     def _schedule(self, index: int, reports: Reports, exchanges: int) -> None:
+        """Schedules the next review and any solo step. A step has `exchanges` exchanges."""
         period = self.machines.period
         interval = max(1, min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)))
-        self._next_review_index = index + interval * exchanges - 1
+        self._next_review_index = index + interval * exchanges - 1  # This review was at index - 1.
         self._overdue_at = self._exchanged_at + 2 * max(INTERVAL_SECONDS, period)
         steps = index - self._first_index
         if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
@@ -365,7 +374,7 @@ class Reviewer:
 
 def _members_without_share(assignment: Assignment, frames: Frames, workload: Workload) -> set[int]:
     """Returns the members that no further step needs."""
-    idle = frames.keys() & {*assignment.newest.members} - {*assignment.awaited}
+    idle = frames.keys() & ({*assignment.newest.members} - {*assignment.awaited})
     if not assignment.newest.splits_steps or workload.cut.capacity < 2:
         return idle
     # An unsplit batch was loaded before any plan was known, so an earlier plan's steps may follow.

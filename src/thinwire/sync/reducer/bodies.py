@@ -1,8 +1,10 @@
 """Bodies, which are encoded gradients, on their way between a device and the link.
 
-A body holds the codes of all blocks, followed by their scales. It travels in that form, so neither
-side copies it. If many blocks have a scale of 0, their codes are left out. The rows of an
-embedding that the step has not used then cost a quarter of a bit per element.
+A *block* is 128 consecutive elements. It is encoded as a small integer *code* for each element, and
+one 32-bit *scale* word; see kernels/gradient_format.py. A body holds the codes of all blocks,
+followed by their scales. It travels in that form, so neither side copies it. If many blocks have a
+scale of 0, their codes are left out. The rows of an embedding that the step has not used then cost
+a quarter of a bit per element.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ def _row_bytes(bits: int) -> int:
 
 
 def _is_nonzero(scales: np.ndarray) -> np.ndarray:
-    """Returns which blocks have a scale. Even a block of zeros carries weights for its tile."""
-    return np.asarray(scales & SCALE_MAGNITUDE != 0)
+    """Returns which blocks have a scale. The word's other bits may be set even for zeros."""
+    return np.asarray((scales & SCALE_MAGNITUDE) != 0)
 
 
 class Body:
@@ -127,7 +129,7 @@ class Body:
         array = np.frombuffer(data, np.uint8)
         scales = self._scales[blocks.start : blocks.stop]
         codes = self.data[self._row * blocks.start : self._row * blocks.stop]
-        end = array.size - scales.nbytes
+        end = array.size - scales.nbytes  # Where the codes end. Zero blocks may have none.
         if end >= 0:
             scales.view(np.uint8)[:] = array[end:]
         if end == codes.size:
@@ -163,7 +165,9 @@ class DeviceBody:
         self.pinned_bytes = 0
         self._bits = bits
         self._side = side
+        # The copy on the host, and a function that says whether it is complete.
         self._copy: tuple[Tensor, Callable[[], bool]] | None = None
+        # If the copy had to wait for room: says whether the device has finished encoding.
         self._encoded: Callable[[], bool] | None = None
 
     def on_host(self, has_room: bool = True) -> Body | None:

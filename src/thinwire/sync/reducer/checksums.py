@@ -20,20 +20,21 @@ GPU_PIECE_ENTRIES = 1 << 22
 def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
     """Returns a checksum that changes with any bit of the tensors, computed on their device."""
     dense = [*filter(is_dense, tensors)]
-    owners = []
+    owners = []  # For each sum, the index of its tensor.
     sums = []
     for index, tensor in enumerate(dense):
         kind = {2: torch.int16, 4: torch.int32}.get(tensor.element_size(), torch.uint8)
         for piece in _pieces_on_device(tensor):
             words = piece.reshape(-1).contiguous().view(kind).int()
             # In a plain sum, one element that is rounded up would hide one that is rounded down.
+            # w * (2w + 1) is not linear, and maps different 32-bit words to different ones.
             sums.append((2 * words).add_(1).mul_(words).sum(dtype=torch.int32))
             owners.append(index)
     # The sums of a tensor's pieces add up, so that devices may divide it differently.
     totals = [0] * len(dense)
     for index, value in zip(owners, entries_of(sums), strict=True):
         totals[index] = (totals[index] + int(value)) % (1 << 32)
-    return crc32(repr(totals).encode()) | 1
+    return crc32(repr(totals).encode()) | 1  # Never 0, which stands for no checksum.
 
 
 def are_finite(tensors: Iterable[Tensor]) -> bool:

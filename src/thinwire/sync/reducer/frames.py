@@ -5,7 +5,8 @@
     extras       a `Report`, a `ReplicaCheck`, `Orders` and a `HarmReading`, as JSON; mostly empty
     statistics   the running statistics of normalization layers, in float32
 
-All numbers are little-endian. All members get all frames, and derive the same decisions from them.
+An *exchange* is one all-reduce, and a *member* is a machine that takes part in it. All numbers are
+little-endian. All members get all frames, and derive the same decisions from them.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from thinwire.sync.gradients.widths import WIDTHS
 
 MAX_EXTRAS = 1 << 20
 _HEAD = struct.Struct("<Id8q8?5I")
+"""The layout, the divisor, 8 counts, 8 flags and 5 lengths, in the order of `_parse`."""
 
 
 class Mismatch(FrameError):
@@ -451,7 +453,7 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     report = report._replace(samples=samples)
     numbers = [step.seconds, step.whole, report.solo_steps, report.shared_work]
     numbers += [seconds for sample in samples for seconds in (sample.script, sample.overhead)]
-    numbers += link._replace(slowest=0)
+    numbers += link._replace(slowest=0)  # All of its fields; only `slowest` may be negative.
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
     is_valid &= {link.asked_bits, link.reachable_bits} <= {0, *WIDTHS}
@@ -485,6 +487,7 @@ def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:
 
 
 def _at_different_batches(headers: Sequence[StepHeader]) -> bool:
+    """Returns whether an exchange is void: a frame is empty, or has a batch that is dropped."""
     if any(header.batch.is_empty for header in headers):
         return True
     furthest = furthest_batch(headers)

@@ -2,8 +2,13 @@
 
     mean = sum of (divisor * gradient) / sum of divisors
 
-This keeps 2 bytes per parameter, for the residual. The gradients stay as they are until an exchange
-is complete, and are then overwritten. A *body* is an encoded bucket.
+A *divisor* is the count that a machine's loss averages over. The *residual* is what compression has
+not sent yet; it takes 2 bytes per parameter. A *body* is an encoded bucket, and a *shard* is the
+part of a bucket that one machine, its *owner*, sums.
+
+In an exchange, `Reduction` calls `encode` and `sum_shard`, which only read the gradients. Once all
+messages have arrived, it calls `begin_writing`, and `apply` or `apply_sum` for each bucket; or else
+`skip`.
 """
 
 from __future__ import annotations
@@ -95,13 +100,13 @@ class GradientMean:
         self.buckets = [tensors for tensors, _ in parts]
         self.entries = [bucket.entries for bucket in self._buckets]
         self.accumulations = [0] * len(self.buckets)
-        self._changes = [0] * len(self.buckets)
+        self._changes = [0] * len(self.buckets)  # Passes in a row with a change after sending.
         self._early_passes = 0
         self._side = SideStream(self._device)
         self._steps = 0
         self._hooks = count_gradient_hooks(self.params)
         self._spikes = SpikeGuard()
-        # A sample would miss the few rows of a table that have a gradient.
+        # Sample the largest piece, but avoid embedding tables: few of their rows have a gradient.
         sizes = {
             (bucket, index): (not piece.shape.is_table, piece.shape.entries)
             for bucket, (_, pieces) in enumerate(parts)
@@ -168,7 +173,8 @@ class GradientMean:
 
     def note_changes(self, sent: Collection[int], changed: Collection[int]) -> None:
         """Records the buckets that a backward pass has sent, and those that have changed since."""
-        self._early_passes += bool(sent)
+        if sent:
+            self._early_passes += 1
         for bucket in sent:
             self._changes[bucket] = self._changes[bucket] + 1 if bucket in changed else 0
 

@@ -59,7 +59,7 @@ class _BucketHooks:
     @property
     def is_turn_for_messages(self) -> bool:
         """Whether the hook that has just run is one of the `KEPT_HOOKS` that handle messages."""
-        stride = -(-len(self._handles) // KEPT_HOOKS)
+        stride = -(-len(self._handles) // KEPT_HOOKS)  # Rounds up.
         return (len(self._handles) - len(self.arrived)) % stride == 0
 
     def pass_begins(self, has_changed: bool) -> None:
@@ -67,7 +67,7 @@ class _BucketHooks:
         order = self.arrived
         self.arrived = []
         is_steady = order == self._last_order and not has_changed
-        if self._repeats >= STEADY_PASSES:
+        if self._repeats >= STEADY_PASSES:  # Most hooks have been removed.
             # The pass may have been for another optimizer, and reached none of these tensors.
             if order and not is_steady:
                 self._may_remove_hooks = False
@@ -81,7 +81,7 @@ class _BucketHooks:
         self._last_order = order
         if self._repeats == STEADY_PASSES:
             stride = math.ceil(len(order) / KEPT_HOOKS) or 1
-            self._last_order = order[::-stride][::-1]
+            self._last_order = order[::-stride][::-1]  # Counted from the end, to keep the last.
             for index in self._handles.keys() - {*self._last_order}:
                 self._handles.pop(index).remove()
 
@@ -149,6 +149,7 @@ class BackwardOverlap:
         return hooks
 
     def _on_gradient(self, mean_id: int, bucket: int, index: int, _: Tensor) -> None:
+        """Runs as tensor `index`'s hook. It holds only the mean's id, so the mean can be freed."""
         if self._pass is None or id(self._pass.reduction.mean) != mean_id:
             return
         reduction, contribution, all_hooks = self._pass

@@ -1,7 +1,8 @@
 """One attempt to reduce a gradient among some members. It touches no socket and no clock.
 
-To *round* means to encode at the chosen width: element by element, or as low-rank factors.
-The result is a *body*. A *frame* is the metadata that a member sends beside its bodies.
+To *round* means to encode at the chosen width: element by element, or as low-rank factors. The
+result is a *body*. A *frame* is the metadata that a member sends beside its bodies. It has the
+member's *divisor*: the count that its loss averages over, or 0 if it has no share of the batch.
 
 Two members swap their rounded gradients. With more, each *owner* sums one shard of each bucket:
 
@@ -69,7 +70,7 @@ class Contribution(NamedTuple):
 
     def is_same(self, other: Contribution) -> bool:
         """Returns whether both contributions have the same weight, to float32's precision."""
-        if self[:2] == other[:2]:
+        if (self.factor, self.is_whole) == (other.factor, other.is_whole):
             return True
         is_close = isclose(float(self.factor), float(other.factor), rel_tol=1e-6)
         return is_close and self.coverage == other.coverage
@@ -142,6 +143,8 @@ class _SentBucket:
 class Reduction:
     """One member's part in one attempt.
 
+    A backward pass may call `send_bucket` and `advance`. `run` then does all that remains.
+
     Args:
         mean: holds the gradients, and receives their mean.
         bits: the number of bits per gradient element.
@@ -196,7 +199,7 @@ class Reduction:
         previous = self._sent.get(bucket)
         if previous is not None and previous.body is not None:
             self._staged_bytes -= previous.body.pinned_bytes
-        number = 2 * bucket + (previous is not None)
+        number = 2 * bucket + (0 if previous is None else 1)
         sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(
             number, versions, contribution, body
         )
@@ -250,13 +253,14 @@ class Reduction:
                 for m, d in received.items()
             }
         )
-        if frames.is_void:
+        if frames.is_void:  # Some member has skipped a batch, so no gradient changes.
             return frames
         if frames.overflows:
             self.mean.skip()
             return frames
         if changed := {bucket for info in frames.infos.values() for bucket in info.changed}:
-            for bucket in sorted(changed & self._sent.keys() - {*frame.header.gradient.changed}):
+            already_resent = {*frame.header.gradient.changed}
+            for bucket in sorted(changed & (self._sent.keys() - already_resent)):
                 self.send_bucket(bucket, contribution, may_change=False)
         while missing := self.drain_device():
             yield missing
@@ -347,7 +351,7 @@ class Reduction:
             self._waits_for_device = True
             sent.stage = _Stage.SUMMING
             return
-        data = b"" if body.has_overflow() else body.packed()
+        data = b"" if body.has_overflow() else body.packed()  # An empty SUM reports the overflow.
         self._mail.send(Kind.SUM, self._layout, sent.number, data, self._members)
         sent.shard_sum = None
         sent.stage = _Stage.GATHERING
@@ -370,6 +374,7 @@ class Reduction:
     def _sum(
         self, bucket: int, sent: _SentBucket, received: Mapping[int, Bytes]
     ) -> tuple[DeviceBody, Body | None]:
+        """Sums this member's shard. Each message is a body, if any, and one byte of `Coverage`."""
         blocks = self._shards[bucket][self._machine]
         for data in received.values():
             if not data or data[-1] > Coverage.WHOLE or (len(data) > 1 and not data[-1]):
@@ -411,6 +416,7 @@ class Reduction:
             raise FrameError("a gradient's body is damaged: it has no bytes") from None
 
     def _apply_sums(self, frames: Frames, counts: bool, scaling: MeanScaling) -> Frames:
+        """Writes the mean from the owners' sums, or skips the step if a sum has overflowed."""
         for bucket, sent in sorted(self._sent.items()):
             sums = self._mail.received(Kind.SUM, self._layout, sent.number)
             for owner in self._shards[bucket]:

@@ -1,4 +1,7 @@
-"""Decides when all machines skip a step, and when one machine causes too many skips."""
+"""Decides when all machines skip a step, and when one machine causes too many skips.
+
+A step is skipped if some machine's frame (its metadata) reports a gradient that is not finite.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class SkipWatch:
         self._consecutive_skips += 1
         if unscaled or self._consecutive_skips > MAX_SKIPS:
             self._unexpected_skips += 1
-            if math.log10(self._unexpected_skips).is_integer():
+            if math.log10(self._unexpected_skips).is_integer():  # The 1st, 10th, 100th, ...
                 log_warning(
                     "non-finite",
                     "all machines skip step %d, since the gradient of machines %s is not finite "

@@ -1,5 +1,9 @@
 """Computes a `ReplicaCheck`, and compares the checks of a group's members.
 
+A *check* summarizes one machine's model in a checksum, a *sample* of its weights at fixed places,
+and a *sketch* (a few sums) of each buffer. Its *moves* are the sample's changes since the previous
+check.
+
 All members apply the same gradient, but their optimizers may round differently. So weights are
 compared by distance, and a difference that no rounding explains is a *fault*: the script has
 changed its model by something that only one machine has, such as its samples.
@@ -152,8 +156,9 @@ def _without_masks(tensor: Tensor) -> Tensor:
 
 
 def _sample(tensor: Tensor, entries: int) -> Tensor:
-    # An odd stride does not stay in one column.
-    return _without_masks(tensor.detach().reshape(-1)[:: tensor.numel() // entries | 1][:entries])
+    flat = tensor.detach().reshape(-1)
+    stride = (tensor.numel() // entries) | 1  # An odd stride does not stay in one column.
+    return _without_masks(flat[::stride][:entries])
 
 
 def _sketch(tensor: Tensor) -> Tensor:
@@ -163,6 +168,7 @@ def _sketch(tensor: Tensor) -> Tensor:
         values = _without_masks(piece.reshape(-1))
         values = nn.functional.pad(values, (0, -len(values) % SKETCH_ENTRIES))
         indices = torch.arange(len(values), device=tensor.device)
+        # One bit of a hash of the index gives random-looking signs, equal on all machines.
         is_negative = indices.mul_(indices).mul_(40_503).bitwise_and_(1 << 19).bool()
         sums += torch.where(is_negative, -values, values).view(-1, SKETCH_ENTRIES).sum(0)
     return sums

@@ -1,11 +1,15 @@
 """Repairs drift: copies the leader's weights to the other members, between two steps.
 
+Weights *drift* apart if the machines' optimizers round differently. A *check* carries a checksum
+and a small *sample* of a member's weights in an exchange (one all-reduce), where all compare them;
+see drift.py. The *leader* is the member that admits newcomers.
+
 The optimizer state is not sent: it averages the same gradients on all machines, and forgets its
 rounding errors. The leader alone decides, and never waits. The others wait for its decision only
 until it has moved on, so scripts that save at different moments do not hold each other up.
 
 A repair discards what the other members have done. That is harmless for rounding errors, but would
-hide a *fault*, which is any larger difference; see drift.py. So a second fault ends the splitting.
+hide a *fault*, which is any larger difference. So after a second fault, only one machine trains.
 """
 
 from __future__ import annotations
@@ -120,6 +124,9 @@ class _DriftWatch:
 class Repairs:
     """Schedules and carries out one machine's part in weight repairs.
 
+    Each step calls `exchange_ends`, then `repair` if `is_due`, then `step_ends`, and `with_moves`
+    if a check is due. A script that saves its model may cause further calls of `repair`.
+
     Args:
         machine: this machine's number.
         transfers: receives the progress of each transfer.
@@ -215,10 +222,12 @@ class Repairs:
     ) -> StoreCoroutine[Weights]:
         """Returns the tensors that are to replace this machine's `weights`; often none.
 
-        `per_byte` is the slowest link's time per byte, in seconds.
+        `per_byte` is an exchange's time per byte of one compressed gradient, in seconds. Like all
+        of the group's coroutines, this one yields requests that the caller's `Driver` carries out.
         """
         name = f"{occasion.optimizer}.{occasion.name}"
         self._occasions[name] += 1
+        # Members match their calls by the occasion, and by its count since the last exchange.
         tag = Tag(Kind.WEIGHTS, group.index, key=crc32(f"{name}.{self._occasions[name]}".encode()))
         if group.leader != self._machine:
             return (yield from self._receive(group, tag, weights))
@@ -228,6 +237,7 @@ class Repairs:
     def _receive(
         self, group: StepGroup, tag: Tag, local_weights: Weights
     ) -> StoreCoroutine[Weights]:
+        """Reads the leader's decision (message 0), and the pieces of its weights if they differ."""
         leader = group.leader
         announcements = yield from group.collect(tag, [leader], TIMEOUT)
         sent = _SentWeights(*json.loads(bytes(announcements.get(leader, b"[]"))))
@@ -263,7 +273,7 @@ class Repairs:
         if (is_wanted or occasion.is_final) and are_finite(trained):
             checksum = checksum_of_tensors(weights.values())
             if watch.sent is not None and watch.sent.checksum == checksum:
-                sent = watch.sent
+                sent = watch.sent  # The members still hold these messages.
             elif self._sent_bytes + size < MAX_BYTES:
                 sent = _SentWeights(tag.key, len(pieces), checksum)
         group.mailbox.announce(tag, json.dumps(sent).encode())
@@ -277,6 +287,7 @@ class Repairs:
             group.mailbox.announce(tag._replace(number=number), file.getvalue())
         time = yield from now()
         # The others need as long to unpack the pieces, in addition to the time on their links.
+        # The leader sends N - 1 copies: N / 2 times the 2 (N - 1) / N of an exchange.
         seconds = 2 * (time - start_time) + size * per_byte * len(group.members) / 2
         watch.next_repair_at = max(watch.next_repair_at, time) + seconds / TIME_SHARE
         if watch.drift is not None and (watch.is_far or watch.drift.fault):

@@ -4,7 +4,7 @@ A state cannot be written straight into the model. If its sender died halfway, t
 left with neither model. And a script that is behind needs the state again after its idle steps.
 
     8 bytes   the length of the outline, little-endian       one *record*; a spool may have several
-    outline   see base/tensor_file.py
+    outline   the entries without their tensors' elements; see base/tensor_file.py
     then      each tensor's raw elements; they and the next record begin at multiples of 64 bytes
 
 The file has no name, and ends with the last tensor that maps it. It is never read by another
@@ -47,7 +47,7 @@ def record_of(entries: Mapping[str, Any]) -> Iterator[Bytes]:
 
 
 class Spool:
-    """Collects records. If the temporary folder has no room for them, they stay in memory."""
+    """Collects records with `write`, for one call of `entries`. On a full disk, it uses memory."""
 
     def __init__(self) -> None:
         self._memory = bytearray()
@@ -124,6 +124,7 @@ class _Reader:
         return flat.as_strided(shape, strides)
 
     def _advance(self, size: int) -> int:
+        """Returns the current position, and moves past `size` bytes and their padding."""
         start = self.position
         self.position += size + -size % _ALIGNMENT
         return start

@@ -6,6 +6,9 @@
 The number is the state's position: the total steps of all the script's optimizers. The two newest
 states are kept. A stored state serves a run that starts again, `thinwire export`, and a newcomer
 that cannot get it as a stream; see stream.py.
+
+The coroutines yield store requests such as `Create`, and get the answers from a driver; see
+coordination/store/calls.py.
 """
 
 from __future__ import annotations
@@ -94,14 +97,15 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
         if not (yield from write_state(f"{STATES}/{name}", state, progress)):
             return ""
         written = sorted((path for path in (yield Names(STATES)) if path.startswith(name)), key=len)
-        if len(written) == 1 + sum(1 for _ in pieces_of(state.entries)):
+        if len(written) == 1 + sum(1 for _ in pieces_of(state.entries)):  # The index and pieces.
             break
         # Another machine's store has taken over during the transfer, and lacks the first pieces.
         yield Remove(tuple(f"{STATES}/{path}" for path in written))
     earlier_states = [
         path for path in (yield from stored_states()) if position_of(path) <= position_of(name)
     ]
-    kept_states = {name, *[path for path in earlier_states if path != name][-1:]}
+    predecessors = [path for path in earlier_states if path != name]
+    kept_states = {name, *predecessors[-1:]}
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
     older_names = (path for path in names if position_of(path) <= position_of(name))
     yield Remove(

@@ -5,6 +5,10 @@
 
 The bytes are one record of a spool; see spool.py. The leader reads them from its tensors as the
 receipts arrive, so its state must not change until `send_state` has returned.
+
+A *state* is the weights and the optimizer state. A *want* is a newcomer's request to be admitted,
+whose name both sides know. The coroutines yield `Pause` to their driver, which answers with the
+time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decides when a state is stored, and refuses one that is not finite or would fill the disk."""
+"""Decides when a state is stored, and refuses one that is not finite or would fill the disk.
+
+A *state* is the weights and the optimizer state; states.py has its format. A group's leader calls
+`store` once `due_at` has passed. That coroutine yields store requests, which a driver answers.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,8 @@ class StateWriter:
         seconds = MIN_INTERVAL
         # A machine alone stores nothing, so its steps are stored as soon as `WRITE_RATE` allows.
         if self._replica.position:
-            seconds = min(seconds, STATE_BYTES * self._replica.costs(2).entries / WRITE_RATE)
+            entries = self._replica.costs(2).entries  # The same for any number of machines.
+            seconds = min(seconds, STATE_BYTES * entries / WRITE_RATE)
         self.due_at = time + seconds
 
     def store(self, content: Content, is_last: bool = False) -> StoreCoroutine[StoredState]:

@@ -14,6 +14,10 @@ A caller knows the loop, and tells the stepper where it is:
 `meet` is the rendezvous in which machines form a group. A *steady* step only sends its gradient and
 a small *frame* of metadata. Measurements, plans and the status are updated in *reviews*, which are
 occasional exchanges that also carry each machine's timings; see membership/review.py.
+
+An *exchange* is one all-reduce; a step has one for each `GradientMean`, which holds the buffers for
+some tensors. A *check* lets the machines compare their weights, and a *repair* copies the leader's
+weights to the others. The *harm* is what compression costs the loss.
 """
 
 from __future__ import annotations
@@ -312,8 +316,8 @@ class Stepper:
         if has_stepped or len(exchanges) >= MAX_EXCHANGES_OF_STEP:
             group = self._member.group
             step = TimedStep(
-                fraction, plan, self._has_evaluated, False, self._is_exclusive,
-                exchange=group.index - 1 if group else -1,
+                fraction, plan, self._has_evaluated, is_beside_round=False,
+                is_exclusive=self._is_exclusive, exchange=group.index - 1 if group else -1,
             )  # fmt: skip
             self.timer.step_ends(step)
             self._has_evaluated = False
@@ -325,6 +329,7 @@ class Stepper:
         self._exchanges.append((mean, steps))
 
     def _add_timed_step(self, step: TimedStep) -> None:
+        """Receives a step from the timer, and completes the previous step's `StepSample`."""
         self._times.add(step)
         # The exchange that precedes this step has ended the previous one.
         previous = self._previous_step
@@ -333,8 +338,9 @@ class Stepper:
             return
         # An evaluation is a pause, unless it is a part of every step.
         if step.has_evaluated or not previous.has_evaluated:
-            times = previous.seconds - previous.own, previous.own + step.waited
-            sample = StepSample(step.exchange, previous.plan, *times)
+            script = previous.seconds - previous.own  # `own` is thinwire's work in the step.
+            overhead = previous.own + step.waited
+            sample = StepSample(step.exchange, previous.plan, script, overhead)
             self._samples.append(sample)
             self._summary.add_sample(sample)
 
@@ -362,6 +368,7 @@ class Stepper:
         state.mean = gradient.mean
         mean = self._means.of(gradient.mean, gradient.params, gradient.has_stepped)
         bits = self._member.bits
+        # A probe's result travels one exchange later, so that the host never waits for a GPU.
         reading = self.probe.reading() if self.probe else None
         self.probe = None
         probe = self._new_probe(mean) if gradient.divisor else None
@@ -441,7 +448,7 @@ class Stepper:
 
     def script_resumes(self) -> None:
         """Starts the timer again, after an exchange or a step alone."""
-        if len(self._exchanges) > 1:
+        if len(self._exchanges) > 1:  # Only a step's first exchange begins a new timed step.
             self.timer.mark_exchange()
             return
         self._is_exclusive = self._member.group is None or self.manager.await_turn()
@@ -572,6 +579,7 @@ class Stepper:
     def _keep_weights_equal(
         self, optimizer: int, step: int, steps_left: int | None, was_skipped: bool
     ) -> None:
+        """Repairs what the last check has found, and prepares the next check if one is due."""
         state = self._optimizers[optimizer]
         is_last = state.steps_left == 1 and steps_left == 0
         is_next_to_last = steps_left == 1 and state.steps_left != 1

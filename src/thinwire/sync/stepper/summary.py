@@ -1,6 +1,10 @@
 """Logs the speed of synchronous steps: once it is steady, and at their end.
 
-A *review* is an exchange in which all members report their timings; see membership/review.py.
+A *review* is an exchange in which all members report their timings; see membership/review.py. The
+*speedup* compares a step with the time that the fastest machine would need for a *whole* batch.
+*Contention* is the factor by which that time shrinks once other machines on the same computer are
+idle. `Stepper` calls `step_ends` in each step, `review_ends` after a review, and `log_end` at the
+end.
 """
 
 from __future__ import annotations
@@ -127,7 +131,8 @@ class StepSummary:
                 reports[m].step.whole for m in timed_machines
             )
         # Machines that share a host have slowed each other in the earlier steps, too.
-        if plan == self._steady[0]:
+        previous_plan, _ = self._steady
+        if plan == previous_plan:
             self._speed_up.correct(contention / self._contention)
         self._contention = contention
         if (plan, reviewer.widths.chosen) != self._steady:
@@ -156,13 +161,14 @@ class StepSummary:
         """Logs the speed of the steps once it is steady, and the bottleneck of slow ones."""
         steps = self._steps - self._steady_since
         shares_host = shares_kernel(reports)
+        # A solo step, in which the other machines wait, has yet to measure the contention.
         awaits_solo_step = shares_host and self._contention == 1 and steps < 2 * FIRST_SOLO_STEP
         is_early = self._script_seconds + self._overhead_seconds < FORECAST_SECONDS
         if (is_early and (steps < FORECAST_STEPS or awaits_solo_step)) or len(reports) < 2:
             return
         self._has_forecast = True
         period = reviewer.machines.period
-        if is_current:
+        if is_current:  # One machine's time for a whole step is known.
             shared_work = min(report.shared_work for report in reports.values())
             speed_up = (self._speed_up.whole + shared_work) / period
             efficiency = speed_up / self._max_speedup

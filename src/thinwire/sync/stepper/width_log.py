@@ -23,7 +23,7 @@ class WidthLog:
     def __init__(self) -> None:
         self._steps: Counter[float] = Counter()
         self._logged_bits = 0.0
-        # A reading stands for the steps since the previous one.
+        # A reading (a measured cost to the loss) stands for the steps since the previous one.
         self._unread_steps = 0
         self._read_steps = 0
         self._cost_sum = 0.0
@@ -33,7 +33,7 @@ class WidthLog:
         if not self._logged_bits:
             self._logged_bits = bits
             LOG.info("the machines take synchronous steps with %g-bit gradients", bits)
-        self._steps[bits] += is_step
+        self._steps[bits] += 1 if is_step else 0
         self._unread_steps += 1
         if not readings:
             return
@@ -59,4 +59,5 @@ class WidthLog:
     def status(self) -> CompressionStatus:
         """Returns the steps at each width so far, and their mean cost."""
         cost = max(0.0, self._cost_sum / self._read_steps) if self._read_steps else None
-        return CompressionStatus(dict(sorted((+self._steps).items(), reverse=True)), cost)
+        used = +self._steps  # Drops the widths without a step.
+        return CompressionStatus(dict(sorted(used.items(), reverse=True)), cost)
