@@ -1,8 +1,9 @@
 """Passes the events of a machine's script on to local or synchronous steps; see stepping/.
 
 The *follower* (`ScriptFollower`) observes the script through patches of torch, and calls a `World`.
-`JoinedWorld` is the `World` of join mode. An optimizer is *plain* while it has no rounds: either
-*deferred*, since its machine trains alone, or synchronous.
+`JoinedWorld` is the `World` of join mode. An optimizer is *plain* while it has no *rounds* (the
+exchanges after several local steps): either *deferred*, since its machine trains alone, or
+synchronous. In an *elastic* run machines come and go. A *trial* times a script for `thinwire plan`.
 """
 
 from __future__ import annotations
@@ -92,6 +93,9 @@ Finding the models of each optimizer costs a search.
 class JoinedWorld(World):
     """Follows a machine's script, and gives each optimizer local or synchronous steps.
 
+    At an optimizer's first step the follower calls `trained_models`, and then `attach` if there are
+    any. It calls both again when a plain optimizer needs rounds.
+
     Args:
         data: the loaders and plans of this process, which are notified of the script's events.
 
@@ -116,6 +120,7 @@ class JoinedWorld(World):
         self.wrappers = DDPTracker(self.follower)
         self.local = LocalStepping(self.optimizer_registry, self.wrappers, self._train_mode)
         self.synchronous = SynchronousStepping(self.optimizer_registry, self.local)
+        # `attach` tries them in this order.
         self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
         if (channel := launcher_channel()) is not None:
             data.splitter.on_part = RankQuestions(
@@ -206,6 +211,7 @@ class JoinedWorld(World):
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 
     def _look_at(self, losses: Any) -> None:
+        """Shows the loss of a training pass to the checks, the splitter and the reporter."""
         if self._activity.is_evaluating:
             return
         check = self.optimizer_registry.training_check
@@ -255,6 +261,7 @@ class JoinedWorld(World):
         return next((skipper for skipper in skippers if skipper is not None), None)
 
     def _explain_early_failure(self) -> None:
+        """At exit, gives a hint if the script failed on one of its first two partial batches."""
         splitter = self._data.splitter
         cut = self._data.step_sampler.cut
         cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
@@ -289,8 +296,8 @@ class JoinedWorld(World):
             return models
         # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
         wraps = any(wrapped.wrapper() is not None for wrapped in follower.wrapped)
-        is_further = follower.has_trained and optimizer not in follower.plain
-        if wraps or (is_further and own_ranks()[1] > 1):
+        is_later_optimizer = follower.has_trained and optimizer not in follower.plain
+        if wraps or (is_later_optimizer and own_ranks()[1] > 1):
             warn(
                 "per-rank-tensors",
                 f"the ranks do not share the {type(models[0]).__name__} that "
@@ -328,6 +335,7 @@ class JoinedWorld(World):
         channel = launcher_channel()
         if not data.is_elastic or (data.machine and channel is None):
             raise ConfigError(reason)
+        # Any machine but number 0 stands by while machines with lower numbers train.
         if data.machine and channel is not None and not self._is_unshared:
             waiting = partial(await_earlier_machines, data.machine, channel, reason)
             of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())

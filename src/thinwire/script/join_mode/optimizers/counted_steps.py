@@ -24,6 +24,9 @@ TRAINED_INTERVAL = 16
 class CountedSteps:
     """Follows one optimizer, without keeping it alive.
 
+    It is the base of `PlainSteps` and `SynchronousSteps`. They call `_is_new_step` before each
+    step, and a hook calls `_after_step`. Either may run twice for a step, which counts once.
+
     Args:
         optimizer: the optimizer, which is about to step.
         phase: holds the optimizer's number, its step count, and the tensors that it trains.
@@ -84,6 +87,7 @@ class CountedSteps:
         return True
 
     def _is_new_step(self, optimizer: Optimizer) -> bool:
+        """Begins a step; returns False if one has begun since the last backward pass."""
         passes = self._follower.passes
         if self._begun_at == passes:
             return False  # A scaler, or a subclass, has announced this step already.

@@ -5,7 +5,8 @@ few numbers about its data. A mismatch is reported once, with both values and ho
 A mismatch that proves that machines train on the same samples ends the run; see overlap.py.
 
 A *sketch* is a short bit string that summarizes a round's inputs, and a *probe* summarizes a few
-samples of the dataset. Here `rank` is another machine's number.
+samples of the dataset. Here `rank` is another machine's number. A *round* is the exchange of
+updates after some local steps, and a *sweep* is one iteration over a loader.
 """
 
 from __future__ import annotations
@@ -59,6 +60,10 @@ TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 
 class DataChecks:
     """Compares this machine's data with that of the others, in the rounds of one optimizer.
+
+    `StateInStore` calls `sketch_inputs` in each training pass, `step_ends` after each step,
+    `take_evidence` when a round begins, and `compare` with that round's metadata. `compare` runs on
+    the first rank alone, and perhaps in the round's thread.
 
     Args:
         data: this process's `MachineData`.
@@ -119,6 +124,7 @@ class DataChecks:
             if sum(map(len, self._sample_means)) < MAX_SKETCH_BITS + SKETCH_SAMPLES_PER_STEP:
                 # A sample's mean survives most augmentations, and needs no sync with the GPU.
                 means = rows.reshape(len(rows), -1).mean(1, dtype=torch.float32)
+                # Centering removes what a batch has in common, if it has enough samples.
                 self._sample_means.append(means - means.mean() if len(means) >= 4 else means)
 
     def step_ends(self) -> None:
@@ -126,7 +132,7 @@ class DataChecks:
         self._step_has_forward = False
         is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
         remaining, total = self._data.batches_of_epoch() or (0, 0)
-        may_close = total and not remaining
+        may_close = total and not remaining  # An epoch's end may bring an early round.
         latest = self._data.latest_training_sweep() if is_round_due or may_close else None
         if latest is not None:
             self._position = list(latest.position()) if latest.is_sharded else []
@@ -228,7 +234,7 @@ class DataChecks:
             return
         for rank, entry in metadata.items():
             self._sample_counts.trained += entry.data.trained
-            if entry.script.lead:  # A slower machine may have a round without a step.
+            if entry.script.lead:  # Only a slower machine has one; its round may have no step.
                 is_repeat = entry.script.step < self._highest_step[rank]
             else:
                 is_repeat = entry.script.step <= self._highest_step[rank]
@@ -259,14 +265,16 @@ class DataChecks:
         """
         machine = self._data.machine
         shapes = self._data.shapes()
-        same_epoch_step = own.steps >= 0 and own.steps == other.steps
+        same_epoch_step = own.steps >= 0 and own.steps == other.steps  # -1 after a resume.
         if own.epoch != other.epoch and not (same_epoch_step and same_global_step):
             return  # One machine has resumed, and is in another epoch.
-        planned = [shapes[index].batch or 1 for index in (machine, rank)]
+        own_planned = shapes[machine].batch or 1
+        other_planned = shapes[rank].batch or 1
+        # A *group* is a run of batches that the machines divide; its *head* is its first sample.
         has_drifted = same_epoch_step and abs(own.group - other.group) > 1
         heads_are_known = own.head_checksum != 0 and other.head_checksum != 0
         heads_differ = heads_are_known and own.head_checksum != other.head_checksum
-        has_other_ratio = own.batch_size * planned[1] != other.batch_size * planned[0]
+        has_other_ratio = own.batch_size * other_planned != other.batch_size * own_planned
         is_lasting = self._update_streak("batches", rank, has_other_ratio)
         if own.size != other.size:
             self._warn(
@@ -287,12 +295,12 @@ class DataChecks:
         elif has_other_ratio:
             text = (
                 f"machine {machine} has batches of {own.batch_size}, and machine {rank} of "
-                f"{other.batch_size}, but the data was sharded in the ratio {planned[0]}:"
-                f"{planned[1]}. So their parts overlap: start a new run, with batch sizes that "
+                f"{other.batch_size}, but the data was sharded in the ratio {own_planned}:"
+                f"{other_planned}. So their parts overlap: start a new run, with batch sizes that "
                 "fit each machine's memory from the first step on"
             )
             # A machine that has kept its batch size has its own shard, and may train on.
-            if is_lasting and own.batch_size != planned[0]:
+            if is_lasting and own.batch_size != own_planned:
                 self._refuse(text)
             else:
                 self._warn("machines-differ", "order", "%s", text)
@@ -315,7 +323,9 @@ class DataChecks:
             )  # fmt: skip
 
     def _compare_samples(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        """Refuses or warns if machine `rank` has the same batches; warns if its dataset differs."""
         overlap = self._overlaps.get(rank)
+        # Evidence from before a restart of that machine (a new incarnation) is discarded.
         if overlap is None or overlap.incarnation != other.sender.incarnation:
             overlap = self._overlaps[rank] = Overlap(other.sender.incarnation)
         overlap.add(own.data, other.data)
@@ -323,6 +333,7 @@ class DataChecks:
             self._refuse(SAME_BATCHES % sorted([self._data.machine, rank]))
         elif overlap.is_likely:
             self._warn_of_same_batches(rank)
+        # A position begins with the size of the dataset, or is empty.
         if other.data.probe and [*own.data.position[:1]] == [*other.data.position[:1]]:
             self._compare_content(rank, [*other.data.probe])
 
@@ -330,7 +341,7 @@ class DataChecks:
         """Warns unless another machine's dataset matches a dataset that this machine trained on."""
         counts = [differing_samples(own, other) for own in list(self._data.probes.values())]
         differing, compared = min(counts, default=(0, 0))
-        if 2 * differing >= compared > 0:
+        if compared > 0 and 2 * differing >= compared:
             self._warn(
                 "machines-differ",
                 "content",
@@ -462,17 +473,20 @@ class DataChecks:
         total = next((value for value in totals if value), 0)
         if total:
             steps = attributes["last_epoch"]
+            # A scheduler that steps once per epoch has a far lower count than the script.
             counts_steps = 2 * steps > self._rounds.script_steps
             # Earlier epochs may have had another ratio of steps.
             earlier = (replace(shard, steps=plan.steps).fraction for plan in data.plans[:-1])
             fractions = [fraction, *earlier]
+            # The shard explains the early end if the schedule got about as far as its fraction.
             is_explained = 0.9 * min(fractions) < steps / total < 1.1 * max(fractions)
             is_cut_short = counts_steps and is_explained and steps < total
             where = f"at step {steps:,} of {total:,}"
         else:
             # A rate that changes in every round depends on steps, and not on epochs.
             changes_each_round = len(set(rates[-3:])) == 3
-            counts_steps = changes_each_round and len(rates) > 2 * data.completed_epochs > 0
+            epochs = data.completed_epochs
+            counts_steps = changes_each_round and epochs > 0 and len(rates) > 2 * epochs
             is_still_high = counts_steps and rates[-1] > 0.2 * max(rates)
             is_cut_short = is_still_high and not data.roles.length_was_used
             where = f"at {rates[-1] / max(rates):.0%} of its highest rate" if is_cut_short else ""

@@ -1,6 +1,8 @@
 """Adapts DDP to join mode, where the ranks inside a machine use torch's own DDP.
 
 The hooks here let one rank evaluate alone, or run out of inputs inside a `join()` block.
+A *wrapper* is a `DistributedDataParallel` module, and *rounds* exchange the machines' updates after
+some local steps. To *shadow* other ranks is to match their collectives without having inputs.
 """
 
 from __future__ import annotations
@@ -129,7 +131,8 @@ class MachineJoinHook(BlockHook):
     """Extends DDP's join hook to rounds.
 
     A rank that has run out of inputs shadows the other ranks of its machine, and a machine that has
-    run out of inputs keeps taking part in the rounds of the other machines.
+    run out of inputs keeps taking part in the rounds of the other machines. The calls come
+    in this order: `block_begins`, `block_ends`, any calls of `main_hook`, and `post_hook`.
     """
 
     def __init__(

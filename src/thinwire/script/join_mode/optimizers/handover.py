@@ -2,8 +2,9 @@
 
     handovers/0.1.7    in training 0, for the machines that plan 7 of optimizer 1 has admitted
 
-All machines learn of that plan in the same round. The first of the existing machines then stores
-its state, and the new machines read it.
+A *plan* lists the run's members and their shares. All machines learn of a new one in the same round
+(exchange of updates). The first of the existing machines then stores its state, and the new
+machines read it.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Handover:
         plan = self._last_plan = self._data.plans[-1]
         machine = self._data.machine
         senders = sorted({*old_plan.active_machines} & {*plan.members})
-        if plan == old_plan or not senders or not {*plan.members} - {*old_plan.members}:
+        newcomers = {*plan.members} - {*old_plan.members}
+        if plan == old_plan or not senders or not newcomers:
             return
         if machine == senders[0] and own_ranks()[0] == 0:
             with suppress(ThinwireError):  # The newcomer has warmed up, so the state is optional.
@@ -120,6 +122,7 @@ def _scalers(optimizer: Optimizer) -> list[Any]:
 
 
 def _store(name: str, data: bytes) -> StoreCoroutine[None]:
+    """Stores a handover, after removing this optimizer's earlier ones."""
     prefix = name.rpartition(".")[0] + "."
     older = [stored for stored in (yield Names(FOLDER)) if stored.startswith(prefix)]
     yield Remove(tuple(f"{FOLDER}/{stored}" for stored in older))

@@ -35,6 +35,7 @@ def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
     """Returns the learning rates, and the state of the schedulers and the trainer's callbacks."""
     by_metric, by_step = _find_schedulers(optimizer)
     learned: Learned = {"schedulers": [scheduler.state_dict() for scheduler in by_metric]}
+    # Rates that follow only a step schedule are left out, since the newcomer computes them.
     if by_metric or not by_step:
         rates = (group.get("lr") for group in optimizer.param_groups)
         learned["rates"] = [None if rate is None else float(rate) for rate in rates]
@@ -87,6 +88,7 @@ def load_state(
     this machine's weights.
     """
     groups = optimizer.param_groups
+    # Options that choose an implementation, such as `fused`, keep this machine's values.
     for group, sent in zip(groups, rest.get("param_groups", ()), strict=False):
         sent.update({key: group[key] for key in OF_MACHINE if key in group})
     if state:

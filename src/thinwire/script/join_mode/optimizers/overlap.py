@@ -40,7 +40,7 @@ class Overlap:
     """Collects the evidence that one other machine trains on the same samples as this machine.
 
     Args:
-        incarnation: the incarnation of the other machine.
+        incarnation: identifies the other machine's present start; a restart needs a new `Overlap`.
     """
 
     incarnation: int
@@ -90,4 +90,6 @@ class Overlap:
     @property
     def was_likely_throughout(self) -> bool:
         """Like `is_likely`, but requires a closer match, for a run too short for three sketches."""
-        return self._total.equal >= 0.9 * self._total.compared >= 40
+        required = 0.9 * self._total.compared
+        has_enough_bits = required >= 40  # Fewer bits may match by chance.
+        return has_enough_bits and self._total.equal >= required

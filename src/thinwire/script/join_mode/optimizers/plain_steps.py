@@ -62,7 +62,8 @@ class PlainSteps(CountedSteps, Deferred):
         self._after_step(optimizer)
 
     def _is_wanted(self) -> bool:
-        view = self._channel.view()
+        """Returns whether rounds must begin now, with the same answer on all ranks."""
+        view = self._channel.view()  # What the launcher knows of the other machines.
         # The shares of another optimizer's rounds also apply to this optimizer's batches.
         shares_batches = view.is_connected and bool(self._follower.rounds)
         if not (shares_batches or must_join(view, self.phase.folder, self._was_cut_off)):

@@ -2,7 +2,8 @@
 
 Optimizers are numbered in the order of their first steps. The *origin* is the run's unique name,
 which checkpoints store so that a checkpoint of another run is recognized. To *defer* an optimizer
-is to let it train alone, without rounds, until another machine arrives.
+is to let it train alone, without rounds, until another machine arrives. *Rounds* exchange the
+machines' updates after some local steps. In an *elastic* run machines come and go.
 """
 
 from __future__ import annotations
@@ -70,6 +71,10 @@ Counted = TypeVar("Counted", bound=CountedSteps)
 class OptimizerRegistry:
     """The state of this process's optimizers that both local and synchronous steps need.
 
+    At an optimizer's first step, world.py calls `number_of`. The code in stepping/ then calls
+    `arrive` (for synchronous steps only once), and starts rounds, or calls `defer` or
+    `count_steps`.
+
     Args:
         data: the loaders and plans of this process.
         follower: the `ScriptFollower` of this process.
@@ -114,6 +119,7 @@ class OptimizerRegistry:
         # Plain SGD keeps no step count.
         steps = steps_taken(optimizer) or self.step_of_trainer
         passes = self.follower.passes - self.new.get(optimizer, self.follower.passes)
+        # More steps than backward passes since its creation can only come from a checkpoint.
         return steps if optimizer in WAS_LOADED or steps > passes else 0
 
     def steps_of(self, optimizer: Optimizer) -> int:
@@ -212,6 +218,7 @@ class OptimizerRegistry:
         return self._origins.get(number) or name_of_run(command_options()["join"]["seed"])
 
     def _check_origin(self, optimizer: Optimizer, number: int, is_synchronous: bool) -> str:
+        """Checks a checkpoint against the run; returns the run's origin, or "" if offline."""
         channel = launcher_channel()
         if self.numbers and channel is not None and not channel.view().is_connected:
             return ""
@@ -305,6 +312,7 @@ class OptimizerRegistry:
         return plain
 
     def _stepped_alone(self, plain: CountedSteps) -> None:
+        """Reports a step of an optimizer without rounds, whether deferred or synchronous."""
         self.stepped()
         self.data.activity.on_step(plain.phase.optimizer, plain.steps)
         if self.reporter is not None:

@@ -1,5 +1,6 @@
 """Tracks the split steps of one optimizer with rounds: their weights, times and speedup.
 
+In a *split* step each machine computes a *part* of the batch, as the run's *plan* assigns it.
 A step is *idle* if other machines cover its samples. It is *fast-forwarded* if the script only runs
 through it to catch up with the run. The *baseline* is the time that a single machine would take.
 """
@@ -48,6 +49,9 @@ SAVES_NO_TIME = (
 class SplitSteps:
     """Follows one optimizer in a run with `--batch split`, even after a fallback to sharding.
 
+    `StepCounter` calls `step_ends` or `step_is_fast_forwarded` after each step, `report` and
+    `take_update_info` when a round (an exchange of updates) begins, and then `round_is_applied`.
+
     Args:
         data: the loaders and plans of this process.
         rounds: the optimizer's rounds.
@@ -89,6 +93,7 @@ class SplitSteps:
     @property
     def is_idle(self) -> bool:
         """Whether the samples of the current step are already covered by another update."""
+        # Before a restart, this machine may already have posted the coming round's update.
         is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
         return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
 
@@ -102,6 +107,7 @@ class SplitSteps:
             self._extend_span()
 
     def _extend_span(self) -> None:
+        """Extends the span of time over which the speedup is measured to the latest step."""
         if self._data.activity.counts.eval_forwards == self._counts.eval_forwards:
             self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
         self._speed_up.step_ends(Clock(self._steps, self._ended_at, self._times.paused))
@@ -150,6 +156,7 @@ class SplitSteps:
         return parts
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
+        """Warns if many steps in a row stay whole although several machines have a share."""
         splitter = self._splitter
         active_machines = len(plan.active_machines)
         is_whole = step.fraction > 0.999 and active_machines > 1
@@ -214,10 +221,11 @@ class SplitSteps:
     def round_is_applied(self) -> None:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""
         state = self._protocol.state
-        if state.base != self._base:
+        if state.base != self._base:  # One machine's whole model has replaced the run's.
             # The model that has replaced this machine's model already includes the steps that were
             # taken during that round.
-            self._idle_steps += bool(self._weight)
+            if self._weight:
+                self._idle_steps += 1
             self._weight = 0
             with self._rounds.worker.moving():
                 self._rounds.worker.write_agreed()

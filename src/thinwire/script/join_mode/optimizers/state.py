@@ -7,7 +7,9 @@ learning rates of the most advanced machine. When that machine has finished, the
 final model unchanged.
 
 The *most advanced* machine is the one with the highest step count in a round. A *block* is a
-`with model.join():` block of DDP, in which ranks may have uneven inputs.
+`with model.join():` block of DDP, in which ranks may have uneven inputs. A *round* is the
+exchange of updates after some local steps. Each machine sends *metadata* with its update, and all
+derive the same *run state* from it. A *phase* begins whenever the rounds restart.
 """
 
 from __future__ import annotations
@@ -89,6 +91,10 @@ def with_position(
 class StateInStore(StateKeeper):
     """Publishes this script's progress in round metadata, and follows the most advanced machine.
 
+    `ScriptRounds` calls `step_begins` before each step, and `count_step` and `step_ends` after it.
+    Each round calls `_write_metadata`, `_check_data` and `_apply_run_state`, in that order.
+    `StateKeeper` documents the overridden methods.
+
     Args:
         protocol: the group that runs the rounds.
         script_steps: the script's step count, including the steps before a loaded checkpoint.
@@ -133,6 +139,7 @@ class StateInStore(StateKeeper):
         self._data_error = ""
         self.has_closing_rounds = not rounds.worker.settings.timed
         self.step_counter = StepCounter(data, protocol, rounds)
+        # Whether this script's learning rates keep up with the most advanced machine's.
         self._has_own_schedule = True
         self.on_step: list[Callable[[], None]] = []
         # The `block` of each other machine that has one; None until a round has shown them.
@@ -147,6 +154,7 @@ class StateInStore(StateKeeper):
         self._was_behind = False
         self.in_block = False
         self._waits_in_block = False
+        # The script's own rate for each group, while a step runs with other rates.
         self._saved_rates: list[tuple[dict[str, Any], Any]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
@@ -222,8 +230,9 @@ class StateInStore(StateKeeper):
     def steps_behind(self) -> int:
         """How many steps the run has taken that the script has not."""
         rounds = self._rounds
-        ahead = self.earlier_steps + rounds.runner.position - rounds.script_steps
-        return max(0, ahead) if self._protocol.membership.takes_over else 0
+        missing = self.earlier_steps + rounds.runner.position - rounds.script_steps
+        # Only in a split or elastic run do other machines take over an absent machine's steps.
+        return max(0, missing) if self._protocol.membership.takes_over else 0
 
     @property
     def _is_trailing(self) -> bool:
@@ -351,6 +360,7 @@ class StateInStore(StateKeeper):
         rounds.evaluation.put_back()
         if not model.continues_from_other_weights() or self._holds_global_model():
             return False
+        # The weights were replaced. That counts only if it is rare, and all ranks have done it.
         previous = self.replaced_at
         self.replaced_at = max(previous, step)
         if step - previous < MIN_STEPS_BETWEEN_REPLACEMENTS:
@@ -425,6 +435,7 @@ class StateInStore(StateKeeper):
         before = self.most_advanced
         most_advanced = state.most_advanced
         if most_advanced is not None and most_advanced != before:
+            # The script's rates keep up if they lie between the run's in the last two rounds.
             earlier = before.rates if before else [0.0] * len(most_advanced.rates)
             self._has_own_schedule = _lie_between(
                 self._protocol.metadata.script.rates, earlier, most_advanced.rates
@@ -512,9 +523,10 @@ class StateInStore(StateKeeper):
         """
         usual = 1 / len({*self._data.plans[-1].active_machines, self._data.machine})
         ratio = self._data.splitter.parts[-1].fraction / usual
-        for p in params_of(self._rounds.inner) if ratio < 1 else ():
-            if p.grad is not None:
-                p.grad.detach().mul_(sqrt(ratio))
+        if ratio < 1:
+            for p in params_of(self._rounds.inner):
+                if p.grad is not None:
+                    p.grad.detach().mul_(sqrt(ratio))  # Noise scales with 1 / sqrt(samples).
 
     def _log_behind(self, run_step: int) -> None:
         step = self._rounds.script_steps
@@ -533,6 +545,7 @@ class StateInStore(StateKeeper):
         return run if self._saved_rates else closure
 
     def _set_rates(self, rates: Rates) -> None:
+        """Overrides the learning rates until `_restore_rates`."""
         for group, rate in zip(self._rounds.inner.param_groups, rates, strict=False):
             if rate is not None and (old_rate := group.get("lr")) is not None:
                 self._saved_rates.append((group, old_rate))
@@ -553,6 +566,7 @@ class StateInStore(StateKeeper):
         for call in self.on_step:
             call()
         if data.splits_steps and not data.has_trainer:
+            # Far behind the run, the loader yields the smallest possible part of each batch.
             data.step_sampler.skims = self.steps_behind > MAX_READ_AHEAD
         if self.is_fast_forwarding:
             self.step_counter.step_is_fast_forwarded()
@@ -564,12 +578,12 @@ class StateInStore(StateKeeper):
         if data.splits_steps and not self.steps_behind:
             self._handover.step_ends(rounds.inner)
         H = H_at(rounds.H, rounds.round)
-        is_further = (
+        trains_longer = (
             self.most_advanced is not None
             and goes_further(self._data.machine, rounds.script_steps, self.most_advanced, H)
             and not self._is_trailing
         )
-        if self.run_has_ended and is_further:
+        if self.run_has_ended and trains_longer:
             # This script trains for longer than the one that has finished.
             self.run_has_ended = False
             self._protocol.state.has_ended = False

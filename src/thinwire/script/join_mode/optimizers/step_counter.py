@@ -2,7 +2,8 @@
 
 With sharded data, a slower machine takes fewer steps per round. The *step ratio* is the number of
 steps that each machine takes in the same time, and the run's *plan* sets it. The *leader* here is
-the optimizer whose rounds choose the plans.
+the optimizer whose rounds choose the plans. A *round* is the exchange of updates after some local
+steps, and a *sweep* is one iteration over a loader.
 """
 
 from __future__ import annotations
@@ -61,6 +62,9 @@ class StepCounter:
     up to match. Any other script falls behind, as it would after rejoining the run. A trainer then
     skips to the run's step.
 
+    `StateInStore` calls `count_step` and then `step_ends` after each step, `fill_metadata` when a
+    round begins, and `apply_run_state` when its result is applied.
+
     Args:
         data: the loaders and plans of this process.
         protocol: the group that runs the rounds.
@@ -83,7 +87,7 @@ class StepCounter:
         self._next_cache_round = math.inf
         self.last_step = 0
         self.in_block = False
-        self._steps: tuple[int, ...] = ()
+        self._steps: tuple[int, ...] = ()  # The step ratio, indexed by machine.
         self._weights: StepWeights
         self._counted_in_epoch = 0
         # A histogram of the number of batches between two steps.
@@ -95,7 +99,7 @@ class StepCounter:
         # on each rank.
         self._last_of_fastest = 0
         self._run_step = 0
-        self._is_shortened = False
+        self._is_shortened = False  # Whether sharding reduces the number of steps.
         self._split: SplitSteps | None = None
         if data.wants_split:
             self._split = SplitSteps(data, rounds, protocol)
@@ -128,6 +132,7 @@ class StepCounter:
     def lead(self, skipper: StepSkipper, last_step: float) -> None:
         """Gives a trainer's skipper the step scale. The trainer's count ends at `last_step`."""
         self.last_step = int(last_step) if 0 < last_step < math.inf else 0
+        # Skips of up to two of this machine's steps are usual, and are not logged.
         skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
 
     def count_step(self) -> tuple[int, int]:
@@ -153,7 +158,8 @@ class StepCounter:
             if latest is not None or not data.activity.counts.fetches:
                 self._advise_on_batch_size(latest, steps)
         if not self._steps[data.machine]:
-            return runner.until_meeting, 1  # The machine waits in that round until the run ends.
+            # Without a share, this step makes a round due, in which the machine waits for the end.
+            return runner.until_meeting, 1
         step_weight = self._weights.next()
         self._counted_in_epoch += step_weight
         progress = step_weight if (self.scale or 1) > 1 else 1
@@ -241,7 +247,9 @@ class StepCounter:
         if not is_uneven or current_thread() is not main_thread():
             self._counted_in_epoch = 0
             return
-        pending = int(ended_sweep.role.prefetches_last_batch / self.speed)
+        # All counts are in steps of the fastest machine. A loader that prefetches ends before the
+        # epoch's last step, so that step is still pending.
+        pending = int((1 if ended_sweep.role.prefetches_last_batch else 0) / self.speed)
         fastest_steps = math.ceil(ended_sweep.batches_of_fastest() / batches)
         ahead = self._counted_in_epoch + pending - fastest_steps
         # A gap of over two steps means that the epoch was resumed, or that this optimizer has
@@ -255,6 +263,7 @@ class StepCounter:
 
     @property
     def _batches_per_step(self) -> int:
+        """The most frequent number of batches between two steps."""
         return max(self._batches, key=self._batches.__getitem__, default=1) or 1
 
     # Round metadata and run state.
@@ -280,7 +289,8 @@ class StepCounter:
             return [] if self._data.sharded_loaders else [0, 0]
         rounds = self._rounds
         rounds_begun = rounds.runner.begun
-        # The machine continues to read until it has the round's result.
+        # The machine continues to read until it has the round's result: for the `late` steps of
+        # an overlapped round. Half as many again, and a quarter of a round, are a margin.
         steps = H_at(rounds.H, rounds_begun) / 4 + 1.5 * rounds.runner.pacer.late_at(rounds_begun)
         return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
 
@@ -295,11 +305,13 @@ class StepCounter:
         speed = self.speed
         if not speed or worker.monitor.skew is Skew.NONE:
             return samples
+        # `samples` already grows with the speed. Machine i's weight becomes n_i * speed_i**power,
+        # for n_i samples per step: unchanged with shards, and otherwise inverse to its speed.
         power = 1 if data.sharded_loaders else -1
         speeds = [Fraction(steps, max(self._steps)) for steps in self._steps]
         pairs = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
-        mean = sum(weight * s for weight, s in pairs) / sum(weight for weight, _ in pairs)
-        worker.drift.stretch = float(mean / speed)
+        mean_speed = sum(weight * s for weight, s in pairs) / sum(weight for weight, _ in pairs)
+        worker.drift.stretch = float(mean_speed / speed)
         return round(samples * speed ** (power - 1))
 
     def fill_metadata(self, metadata: RoundMetadata) -> RoundMetadata:

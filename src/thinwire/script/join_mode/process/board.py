@@ -1,6 +1,8 @@
 """The *noticeboard* of join mode: short texts that machines post in the run's store, to compare.
 
 machines/checks/saved/2    the incarnation of machine 2, and its text on the topic "saved"
+
+An *incarnation* is one start of a machine's command. A text from an earlier start is ignored.
 """
 
 from __future__ import annotations

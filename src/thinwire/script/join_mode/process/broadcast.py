@@ -39,6 +39,7 @@ def broadcast_tensors(tensors: Iterable[Tensor], device: torch.device) -> None:
 
 
 def _chunks(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+    """Groups pieces of the tensors into lists of one dtype, each to be sent in one broadcast."""
     chunk: list[Tensor] = []
     entries = 0
     # Write through `data`, since autograd may have saved a tensor for a later backward pass.

@@ -19,7 +19,7 @@ def confirm_run(script_steps: int) -> None:
     """Returns if the script belongs to this run; otherwise its launcher ends this process."""
     channel = launcher_channel()
     # The other ranks wait for rank 0 before they train.
-    if channel is None or own_ranks()[0] or channel.has(FIRST_STEP):
+    if channel is None or own_ranks()[0] != 0 or channel.has(FIRST_STEP):
         return
     channel.mark(FIRST_STEP, str(script_steps))
     while channel.has(UNDECIDED) and not channel.is_stopping():

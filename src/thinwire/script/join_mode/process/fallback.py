@@ -1,5 +1,8 @@
 """Restarts the command with sharded data, if split steps turn out not to work.
 
+With *split* steps each machine computes a part of every batch. With *sharded* data (a `Cut` with
+the unit "batch") each takes whole steps on its own batches.
+
 Some reasons against splitting show only in the first passes, when the script has long computed its
 schedule from `len(loader)`. Shards would change that length. But nothing has trained yet, so the
 launcher can start the command again.
@@ -52,6 +55,7 @@ def confirm_split(data: MachineData) -> None:
         splitter.fall_back(cuts[0].reason)
     splitter.fall_back = None
     drive = training_driver().drive
+    # Another machine may have stored its plan first, so read back the one that counts.
     drive(store_plans(data.plans[:1]))
     if not drive(read_plans(data.work()))[0].splits_steps:
         _restart()

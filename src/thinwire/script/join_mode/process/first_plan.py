@@ -3,7 +3,8 @@
     machines/probes/2     the result of machine 2's benchmark, if one was needed
     machines/plans/why    why steps are not split, although the command has asked for it
 
-Later plans come from coordination/plans/planner.py.
+A *plan* gives each machine its share of the work; later ones come from
+coordination/plans/planner.py. The generators here yield store requests, which a `Driver` runs.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ def plans_at_start(
         # Shares can change in any round, so no estimate of the speeds is needed.
         shares = shares_for([info.user_speed or 1.0 for info in speed_infos], cut)
         source = "typed" if any(info.user_speed for info in speed_infos) else ""
-        if max(shares) < sum(shares):
+        if max(shares) < sum(shares):  # At least two machines have a share.
             return InitialPlans([Plan.of_all(cut.unit, shares, source)])
     elif options.get("batch") == "split":
         yield Create(WHY_SHARDED, cut.reason.encode())
@@ -187,7 +188,7 @@ def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:
 
 def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[SpeedInfo]]:
     """Runs this machine's benchmark, and returns the results of all machines, up to a timeout."""
-    start = yield Pause(0)
+    start = yield Pause(0)  # A pause returns the current time.
     pauses = doubling(MIN_POLL, 1.0)
     yield SpeedInfo(0, 0, *probe.measured()).stored(machine, "probes")
     while len((yield Names("machines/probes"))) < N:

@@ -3,6 +3,7 @@
 Every machine computes that step whole, with the script's own random numbers. If the weights, the
 batch and those numbers were equal, the results must be about equal, too. An untrained model has
 nearly the same loss for any input, so the direction of the gradient is compared as well.
+training_check.py records the result, and recipe.py stores and compares it.
 """
 
 from __future__ import annotations

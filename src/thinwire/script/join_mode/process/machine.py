@@ -1,4 +1,9 @@
-"""Connects join mode's protocol to this process: its options, its store and its launcher."""
+"""Connects join mode's protocol to this process: its options, its store and its launcher.
+
+The *protocol* runs the rounds of local steps. A machine's *shape* is its ranks, batch size and
+accumulation. A *plan* gives each machine its share of the work. In an *elastic* run machines come
+and go, so each begins with a plan for itself alone.
+"""
 
 from __future__ import annotations
 

@@ -75,4 +75,6 @@ def number_among(starts: Mapping[int, OptimizerStart], own: OptimizerStart, is_b
     """
     same_kind = [number for number, start in starts.items() if start.kind == own.kind]
     same_weights = [n for n in same_kind if are_equal(starts[n].weights, own.weights)]
-    return next(iter(same_weights or same_kind), max(starts, default=-1) + 1 if is_back else 0)
+    matches = same_weights or same_kind
+    unmatched_number = max(starts, default=-1) + 1 if is_back else 0
+    return matches[0] if matches else unmatched_number

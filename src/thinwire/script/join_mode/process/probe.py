@@ -61,7 +61,7 @@ def _measure_flops() -> float:
     while True:
         start = time.perf_counter()
         if start >= deadline and repeats >= 2:
-            return 2 * size**3 / shortest
+            return 2 * size**3 / shortest  # size**3 multiplications, and as many additions.
         (matrix @ matrix)[0, 0].item()  # `item` waits for the GPU.
         shortest = min(shortest, time.perf_counter() - start)
         repeats += 1

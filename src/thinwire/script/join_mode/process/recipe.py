@@ -3,7 +3,8 @@
     machines/recipes/0/2    the `TrainingRecipe` of machine 2 for the script's optimizer 0
 
 The check happens before the other machines learn of the new one, so their training is not
-disturbed.
+disturbed. training_check.py builds the recipe, and calls `check_recipe`. The generators here yield
+store requests, which a `Driver` runs. A *sweep* is one iteration over a loader.
 """
 
 from __future__ import annotations
@@ -86,8 +87,9 @@ class TrainingRecipe(NamedTuple):
     def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
         """Returns the recipe of this process at an optimizer's first step."""
         options = command_options()
+        shape = data.shapes()[data.machine]
         facts = {
-            SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
+            SHAPE: " x ".join(map(str, (shape.ranks, shape.batch, shape.accumulates))),
             "what is split": data.step_sampler.cut.in_words,
             SYSTEM: native.NAME,
         }
@@ -100,14 +102,17 @@ class TrainingRecipe(NamedTuple):
             facts[SIZE] = str(open_sweep.role.size)
             facts[FILES] = " ".join(map(str, open_sweep.order_of_files()))
             if batch:
-                facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
+                index, checksum = batch
+                facts[f"the checksum of batch {index} of the data"] = f"{checksum:x}"
         if data.has_trainer:
             facts["the trainer's last step"] = str(data.last_step)
         if not resumes:  # On a resume, a schedule may have changed these values.
             facts["the number of parameters"] = f"{sum(p.numel() for p in params_of(optimizer)):,}"
             facts |= {f"{n} of the optimizer": v for n, v in settings_of(optimizer).items()}
         known_facts = {name: value for name, value in facts.items() if value}
-        recipe = TrainingRecipe(known_facts, probe, own_program(), (), options["join"]["life"])
+        recipe = TrainingRecipe(
+            known_facts, probe, own_program(), incarnation=options["join"]["life"]
+        )
         # Unless steps are split, each machine may read a different part of the data.
         return recipe if data.splits_steps else recipe.with_files({})
 
@@ -141,8 +146,9 @@ class TrainingRecipe(NamedTuple):
         if has_other_system and self._has_other_order(other):
             return "the training data lists the same files in another order"
         differing, compared = differing_samples(self.probe, other.probe)
+        half_differ = compared > 0 and 2 * differing >= compared
         # Line ends and encodings may change only some samples.
-        if 2 * differing >= compared > 0 or (differing and has_other_system):
+        if half_differ or (differing and has_other_system):
             return (
                 f"{differing} of {compared} samples of the training data have different content, "
                 "as when a list of files is not sorted"
@@ -161,7 +167,7 @@ class TrainingRecipe(NamedTuple):
         )
 
     def advice(self, other: TrainingRecipe, difference: str) -> str:
-        """Returns advice on how to fix a `difference`."""
+        """Returns advice on how to fix a `difference`, which it recognizes by its wording."""
         advice = "Give it the same files, arguments and data"
         if difference.startswith("with the same weights"):
             return OTHER_BEHAVIOR
@@ -180,6 +186,7 @@ class TrainingRecipe(NamedTuple):
         return None if system == self.facts.get(SYSTEM, system) else system
 
     def _has_other_order(self, other: TrainingRecipe) -> bool:
+        # Of the two checksums of the file names, the first ignores their order.
         own_checksums = self.facts.get(FILES, "").split()
         other_checksums = other.facts.get(FILES, "").split()
         return own_checksums[:1] == other_checksums[:1] and own_checksums != other_checksums

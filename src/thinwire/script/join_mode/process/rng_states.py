@@ -21,7 +21,10 @@ TIMEOUT = 10.0
 
 
 def agreed_states(point: int, local_states: States) -> States:
-    """Returns the run's RNG states at a point; stores `local_states` if this machine is first."""
+    """Returns the run's RNG states at a point; stores `local_states` if this machine is first.
+
+    `point` identifies the start or the end of an epoch, and must be equal on all machines.
+    """
     channel = launcher_channel()
     if channel is not None and not channel.view().is_connected:
         return local_states

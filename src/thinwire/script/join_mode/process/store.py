@@ -1,7 +1,8 @@
 """Opens the run's store for this process, and the folder of its training.
 
 A command may run several scripts in turn. Each is a *training*, with a separate folder. A *driver*
-runs store coroutines, and retries their requests.
+runs store coroutines (generators that yield requests), and retries their requests. A *phase* begins
+whenever an optimizer's rounds restart; see coordination/state/phases.py.
 """
 
 from __future__ import annotations
@@ -51,7 +52,11 @@ def newest_phase(optimizer: int, param_count: int, rank: int, size: int) -> Phas
 
 
 def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
-    """Calls `find` on a machine's first rank, and sends the result to all ranks through JSON."""
+    """Calls `find` on a machine's first rank, and sends the result to all ranks through JSON.
+
+    All ranks must make the same calls in the same order, since a counter names each call's key. The
+    other ranks get lists for tuples, and strings for a dict's keys.
+    """
     key = f"thinwire/first-rank/{next(_CALL_COUNTER)}"
     if rank:
         # The first rank may wait for another machine for longer than the store's timeout.

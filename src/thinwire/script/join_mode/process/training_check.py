@@ -70,25 +70,30 @@ class TrainingCheck:
         identity = own_identity()
         drive = training_driver().drive
         recipe = TrainingRecipe.of(self._data, optimizer, resumes=steps > 0)
+        # The machines start together, so the lowest one provides the recipe to compare with.
         if not identity.is_elastic:
             drive(await_first_recipe(identity.machine, number, self._channel))
         if self._files is not None:
             recipe = recipe.with_files(self._files)
         else:
             is_whole = self._data.splits_steps and self._data.splitter.begins_whole
-            batch = self._data.first_digest * is_whole
-            result = FirstResult.of(optimizer, models, steps, batch, self.first_loss)
+            batch_digest = self._data.first_digest if is_whole else 0  # 0: not comparable.
+            result = FirstResult.of(optimizer, models, steps, batch_digest, self.first_loss)
             recipe = recipe._replace(first_results=(result,))
             earlier = drive(read_recipe(number, identity.machine))
             if not steps and self._data.splits_steps:
                 self._check_same_beginning(_why_other_beginning(recipe, earlier, number), optimizer)
-            if steps or number:
+            if steps or number:  # The script has resumed.
                 recipe = recipe.resuming(earlier)
         self._files = recipe.program.files
         drive(check_recipe(recipe, identity, number, self._channel.view().peers))
 
     def _check_same_beginning(self, reason: str, optimizer: Optimizer) -> None:
-        """Keeps a script from skipping the run's steps, if `reason` says that it begins anew."""
+        """Keeps a script from skipping the run's steps, if `reason` says that it begins anew.
+
+        A script at step 0 would normally run through the run's steps without training. Instead the
+        listener, if no other machine trains, restarts its command as a new run (an *experiment*).
+        """
         if not reason:
             return
         identity = own_identity()

@@ -3,7 +3,10 @@
 A run consists of *phases*. A new phase restarts the rounds, when more tensors begin to train or the
 script replaces the weights. An optimizer is *deferred* while its machine trains alone, without
 rounds. The *site* is the process group of this machine's ranks, and the *keeper* is the
-`StateInStore` of an optimizer's rounds.
+`StateInStore` of an optimizer's rounds. *Rounds* exchange the machines' updates after some steps.
+
+world.py calls `attach` at an optimizer's first step, `take_over` when one without rounds needs
+them, and `before_step` before each step with rounds. Rounds start in `_attach_newest`.
 """
 
 from __future__ import annotations
@@ -143,6 +146,7 @@ class LocalStepping(Stepping):
         """Starts rounds for an optimizer that has so far stepped alone or synchronously."""
         plain.remove_hooks()
         number = plain.phase.optimizer
+        # `start_phase` reads the position as if from a checkpoint.
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
         params = params_of(optimizer)
         rank, size = own_ranks()
@@ -156,7 +160,8 @@ class LocalStepping(Stepping):
         current_indices = {*param_indices(training_in(optimizer), params)}
         # A machine that joins later trains the initial tensors, unless a phase lists other tensors.
         first_indices = {*(newest.trained or plain.phase.trained)}
-        if rank == 0 and not (plain.trained == first_indices == current_indices):
+        has_same_tensors = plain.trained == first_indices and first_indices == current_indices
+        if rank == 0 and not has_same_tensors:
             trained = sorted(plain.trained | first_indices)
             _announce(Phase(number, newest.number + 1, plain.steps, self._data.machine, trained))
         try:
@@ -196,14 +201,13 @@ class LocalStepping(Stepping):
         rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)
         trained_indices = param_indices(training_in(optimizer), params)
-        if not (
-            phase.trained
-            and (
-                phase.number
-                or optimizer in LOADED_STATES
-                or self._optimizer_registry.loaded_steps(optimizer)
-            )
-        ):
+        # In a later phase, or after a resume, the script may be training other tensors by now.
+        follows_phase = phase.trained and (
+            phase.number
+            or optimizer in LOADED_STATES
+            or self._optimizer_registry.loaded_steps(optimizer)
+        )
+        if not follows_phase:
             # A machine that trains different tensors is then refused.
             phase = phase._replace(trained=trained_indices)
         with _only_phase_tensors_train(phase, params):
@@ -249,9 +253,11 @@ class LocalStepping(Stepping):
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
         protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
+        # The run that the checkpoint comes from: "" if unknown, None without a checkpoint.
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
         protocol.origin_of_run = self._optimizer_registry.origin_of(phase.optimizer)
         protocol.state.is_alone = was_alone
+        # A model's buffers belong to the rounds of the first optimizer that trains it.
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site = dist.group.WORLD if size > 1 else None
@@ -264,9 +270,8 @@ class LocalStepping(Stepping):
                 self._has_logged_local = True
                 log_local_steps(self.why_local)
             self._optimizer_registry.training_begins(script_steps)
-            if (
-                board := follower.saves.board
-            ) is not None and phase.optimizer not in self._optimizer_registry.numbers:
+            board = follower.saves.board
+            if board is not None and phase.optimizer not in self._optimizer_registry.numbers:
                 resumes = bool(script_steps or phase.number)
                 checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
         rounds = follower.start_rounds(
@@ -364,7 +369,9 @@ class LocalStepping(Stepping):
         if old.began_to_train():
             model_params = _trained_part(trained_models(optimizer), optimizer, False).parameters()
             synced_ids = {id(p) for _, p in rounds.worker.named}
-            grown = bool({*map(id, model_params)} & {*map(id, training_in(optimizer))} - synced_ids)
+            model_ids = {*map(id, model_params)}
+            unsynced_ids = {*map(id, training_in(optimizer))} - synced_ids
+            grown = bool(model_ids & unsynced_ids)
         if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
             return False
         if rounds.worker.site.rank == 0:
@@ -406,6 +413,7 @@ class LocalStepping(Stepping):
         keeper = _keeper(rounds)
         keeper.changes_phase = True
         self._follower.release(rounds, finish, written=written)
+        # Whatever follows these rounds reads the position as if from a checkpoint.
         LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
 
 

@@ -70,6 +70,7 @@ class RankQuestions:
         follower = self._optimizer_registry.follower
         splitter = self._data.splitter
         is_synchronous = bool(follower.synchronous)
+        # A single rank's `SyncSession` exchanges the notes itself.
         if is_synchronous and self._ranks == 1:
             return
         if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
@@ -102,6 +103,7 @@ class RankQuestions:
         return driver
 
     def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
+        """Sends this rank's numbers on a topic, waits for the other parts, and returns the rows."""
         step = Turn(max(self._optimizer_registry.numbers, default=0), self._script_steps())
         # A slower machine also evaluates and saves for longer.
         timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._part_start_times[0])

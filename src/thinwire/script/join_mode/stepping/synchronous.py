@@ -1,4 +1,11 @@
-"""Gives an optimizer synchronous steps, if the script, the link and the run allow them."""
+"""Gives an optimizer synchronous steps, if the script, the link and the run allow them.
+
+world.py calls `backward_begins` and `backward_ended` around each backward pass,
+`gradients_are_needed` before clipping or unscaling, and `attach` at an optimizer's first step. If
+`attach` returns False, the optimizer takes local steps, with *rounds* that exchange updates. A
+training is *intolerant* if noise may harm it, which rules out local steps. If synchronous steps are
+unsupported as well, one machine trains alone, and the others stand by.
+"""
 
 from __future__ import annotations
 
@@ -117,20 +124,21 @@ class SynchronousStepping(Stepping):
             return False
         session = self._session
         if session is None:
-            reason, has_state = of_first_rank(
+            why_local, has_state = of_first_rank(
                 partial(_why_run_is_local, optimizer, number), *own_ranks()
             )
-            if reason and not has_state:
-                self._local.explain(reason)
+            if why_local and not has_state:
+                self._local.explain(why_local)
                 return False
-            if reason:
-                self._local.refuse_if_others_insist(reason)
+            if why_local:  # The session only loads the stored state, and local steps follow.
+                self._local.refuse_if_others_insist(why_local)
         elif session.why_local or self._follower.rounds:
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
-            session = self._session = self._new_session(optimizer, number, models, reason)
+            session = self._session = self._new_session(optimizer, number, models, why_local)
         else:
             self._optimizer_registry.note_start(optimizer, number)
+        # The count of backward passes at the optimizer's creation; if unknown, assume one since.
         passes = self._optimizer_registry.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
         trained = param_indices(training_in(optimizer), params_of(optimizer))
@@ -209,6 +217,7 @@ class SynchronousStepping(Stepping):
         return reason or self.grad_results.why_not_additive(params_of(optimizer))
 
     def _time_whole_steps(self, optimizer: Optimizer) -> None:
+        """Tells the splitter of the first step, after which it may time some unsplit steps."""
         splitter = self._data.splitter
         parameters = sum(p.numel() for p in training_in(optimizer))
         passes = self._follower.passes - self._optimizer_registry.new.get(
@@ -225,6 +234,7 @@ class SynchronousStepping(Stepping):
         if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
             return
         follower = self._follower
+        # Return early if every gradient is already the mean.
         if not self._optimizer_registry.new and self._averaged_at == follower.passes:
             return
         ids = set(map(id, params))
@@ -232,7 +242,7 @@ class SynchronousStepping(Stepping):
             if ids.isdisjoint(map(id, params_of(optimizer))):
                 continue
             if optimizer not in self._steps and self._may_begin_early(optimizer):
-                follower.follow(optimizer)
+                follower.follow(optimizer)  # Calls `attach` now, before the first step.
             if (steps := self._steps.get(optimizer)) is not None:
                 steps.gradient_is_needed(optimizer)
 

@@ -1,7 +1,8 @@
 """Checks that the gradients of a step's parts add up to the gradient of the whole step.
 
-That holds if thinwire has weighted the loss of each gradient, and the script has done nothing with
-a part's gradient but add it to others. If either is in doubt, one machine must train alone.
+A *part* is the portion of a step's batch that one machine computes. The parts add up if thinwire
+has weighted the loss of each gradient, and the script has done nothing with a part's gradient but
+add it to others. If either is in doubt, one machine must train alone.
 
 The checks of `backward()` cover an optimizer's first step. A script that copies a part's gradient
 in a later step drives the machines' weights apart, which sync/state/drift.py detects. The results
@@ -142,7 +143,8 @@ class GradResults:
         total = torch.cat([results.sample.to(device) for _, results in assigned])
         calls = max(results.calls for _, results in assigned)
         tolerance = max(TOLERANCE, *(calls * torch.finfo(grad.dtype).eps for grad, _ in assigned))
-        # A comparison with NaN is false, so an overflow proves nothing.
+        # The script may assign the sum or the mean of the results. A comparison with NaN is false,
+        # so an overflow proves nothing.
         error = torch.minimum((found - total).norm(), (calls * found - total).norm())
         return CHANGES_RESULTS if error > tolerance * total.norm() else ""
 
@@ -165,5 +167,7 @@ def has_gradient(optimizer: Optimizer) -> bool:
 
 
 def _sample(gradient: Tensor) -> Tensor:
-    elements = gradient.detach().reshape(-1)[:: gradient.numel() // SAMPLED_ELEMENTS | 1]
+    # An odd stride is never 0, and does not stay in one column of a matrix of even width.
+    stride = (gradient.numel() // SAMPLED_ELEMENTS) | 1
+    elements = gradient.detach().reshape(-1)[::stride]
     return elements.to(torch.float32, copy=True)

@@ -51,6 +51,9 @@ class BatchDrops:
     """Decides which batches one rank drops.
 
     Only a machine's first rank sees the frames, and it tells the other ranks what it finds.
+
+    For each gradient, `SyncSession` calls `take_label` and `drops`. After a valid exchange it calls
+    `step_is_averaged`; after a void one `furthest_in`, `follow`, and `drops` again.
     """
 
     def __init__(self, data: MachineData, replica: ScriptReplica) -> None:
@@ -116,7 +119,7 @@ class BatchDrops:
     def is_dropping(self) -> bool:
         """Whether the script has a batch that is known to be dropped."""
         place = self._splitter.parts[-1].place
-        return not self._data.has_trainer and () < place < self._furthest.place
+        return not self._data.has_trainer and place != () and place < self._furthest.place
 
     def follow(self, furthest: BatchLabel) -> None:
         """Records the furthest batch of any machine, after a void exchange."""
@@ -132,6 +135,7 @@ class BatchDrops:
         if _has_missed_step(label, self._furthest):
             trained.is_counted = False  # The next exchange then shows the missed step.
             return True
+        # Count this step only if the machines ahead have counted one for the skipped batch.
         trained.is_counted = label.step < self._furthest.step
         if self._furthest.is_empty or not trained.is_counted:
             self._schedules.save()
@@ -157,6 +161,7 @@ class BatchDrops:
         if not all(header.batch.is_empty or header.is_newcomer for header in behind):
             self._warning_count += 1
             ahead = [m for m, frame in frames.items() if frame.header.batch.place == furthest.place]
+            # Warn the 1st, 10th, 100th time, and so on.
             if math.log10(self._warning_count).is_integer():
                 log_warning("machines-differ", DROPPED, step, ahead, self._warning_count)
         return furthest

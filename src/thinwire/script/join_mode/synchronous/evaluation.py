@@ -1,7 +1,8 @@
 """Distributes an evaluation's batches over the machines, if that is faster.
 
 The batches are handled in *windows* of `WINDOW` batches. Each machine evaluates its share of a
-window, and then the machines exchange their results.
+window, and then the machines exchange their results. script/libraries/trainer_evaluation.py calls
+`results` for each window, and evaluates any batch whose result is missing itself.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ class SharedEvaluation:
         self._windows = 0
         self._batches = 0
         self._seconds = 0.0
-        self._sends = True
-        self._has_others = True
+        self._sends = True  # Until a result is not worth sending.
+        self._has_others = True  # Until the other machines turn out to have another task.
 
     def results(self, batches: Sequence[Any], compute: Callable[[Any], Any]) -> dict[int, Any]:
         """Returns the results for some of a window's batches, keyed by batch index.

@@ -32,6 +32,9 @@ The end of a batch then says nothing about the end of a step.
 class PassCounter:
     """Learns how many backward passes one optimizer's steps have.
 
+    steps.py calls `exchange_begins` before the machines average a gradient, and `step_ends` after
+    the step. `passes` is always the process's total count.
+
     Args:
         passes: the number of backward passes that the process has run so far.
 
@@ -106,6 +109,7 @@ class GradientMarks:
         if not self._norms:
             return False
         norms = _gradient_norms(optimizer)
+        # Norms that were not finite are ignored, since NaN never equals itself.
         return len(norms) != len(self._norms) or any(
             before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
             for before, now in zip(self._norms, norms, strict=True)

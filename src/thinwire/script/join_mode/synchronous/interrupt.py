@@ -37,6 +37,7 @@ class InterruptHandler:
         self.signals.install(numbers)
 
     def _signal_arrives(self, _: bool) -> None:
+        """Stores the state, unless a second signal has interrupted an update or this method."""
         number = self.signals.number
         is_repeated = self.is_updating or self._is_storing
         self._is_storing = True

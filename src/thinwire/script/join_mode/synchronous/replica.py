@@ -10,6 +10,8 @@ A state is a dictionary. These are its entries for optimizer number 0:
     scaler            the state of the script's `GradScaler`
 
 A machine that has received a state catches up by running *idle* steps, which do not train.
+session.py calls `catch_up` with the state, `restore` once the script has reached the run's step,
+and `training_continues` at the first step that trains. steps.py calls `idle_step_ends`.
 """
 
 from __future__ import annotations
@@ -161,7 +163,7 @@ class ScriptReplica:
         self.skipped_optimizers: dict[int, int] = {}
         self._is_catching_up = False
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
-        self._targets: Steps = {}
+        self._targets: Steps = {}  # The step count that each optimizer must catch up to.
         # The received state. It is restored after each run of idle steps, until a step trains.
         self._state: TrainingState | None = None
 
@@ -193,7 +195,7 @@ class ScriptReplica:
         sources = (*same_batch, trained)
         return list({id(t): t for source in sources for t in source.statistics()}.values())
 
-    # The `Replica` interface, which the manager calls.
+    # The `Replica` interface, which the manager calls; sync/state/replica.py documents it.
 
     @property
     def steps(self) -> Steps:
@@ -266,10 +268,12 @@ class ScriptReplica:
         return dict(unique.values())
 
     def _weights(self, trained: Trained) -> dict[str, Tensor]:
+        """Returns the parameters that train, or have trained before."""
         self.note_trained(trained)
         return {name: p for name, p in trained.parameters().items() if p in self._has_trained}
 
     def _entries_of_model(self, trained: Trained, with_frozen: bool) -> dict[str, Any]:
+        """Returns the `model/` and `export/` entries of one optimizer."""
         models = trained.models
         parameters = trained.parameters()
         chosen = self._weights(trained)
@@ -278,15 +282,18 @@ class ScriptReplica:
             plain = (n for n, p in parameters.items() if type(p) is nn.Parameter and not p.is_meta)
             chosen = {name: parameters[name] for name in plain}
         first_names: dict[int, str] = {}
-        tied = {
-            n: first for n, p in chosen.items() if (first := first_names.setdefault(id(p), n)) != n
-        }
+        tied: dict[str, str] = {}  # Maps each further name of a tensor to its first name.
+        for name, p in chosen.items():
+            first_name = first_names.setdefault(id(p), name)
+            if first_name != name:
+                tied[name] = first_name
         tensors = {n: p for n, p in chosen.items() if n not in tied} | trained.buffers()
         entries: dict[str, Any] = {
             f"model/{trained.number}/{n}": t.detach() for n, t in tensors.items()
         }
         files = files_beside(models[0]) if len(models) == 1 else {}
-        entries[f"export/{trained.number}"] = [files, tied, len(chosen) == len(parameters)]
+        is_complete = len(chosen) == len(parameters)
+        entries[f"export/{trained.number}"] = [files, tied, is_complete]
         return entries
 
     # Loading a state from another machine.
@@ -345,6 +352,7 @@ class ScriptReplica:
         """Restores the received tensors, which an idle step may have changed."""
         optimizer = trained.optimizer()
         assert optimizer is not None
+        # An idle step has a learning rate of zero, so weights move only in a group without one.
         has_no_rate = any(group.get("lr") is None for group in optimizer.param_groups)
         is_last = self.steps_behind(trained) == 0
         self._write_tensors([trained], with_weights=has_no_rate or is_last)
@@ -375,6 +383,7 @@ class ScriptReplica:
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
             old_scale = scaler.get_scale()
             scaler.load_state_dict(entries["scaler"])
+            # The present gradients were computed with the old scale.
             optimizers = (t.optimizer() for t in self.trained.values() if not t.is_unscaled)
             for p in (p for o in optimizers if o is not None for p in params_of(o)):
                 if p.grad is not None:
@@ -388,8 +397,10 @@ class ScriptReplica:
 
     @torch.no_grad()
     def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:
-        for trained in optimizers if self._state is not None else ():
-            assert self._state is not None
+        """Copies the received buffers, and optionally the weights, into the script's models."""
+        if self._state is None:
+            return
+        for trained in optimizers:
             tensors = trained.buffers() | (trained.parameters() if with_weights else {})
             for name, tensor in tensors.items():
                 stored = self._state.entries.get(f"model/{trained.number}/{name}")

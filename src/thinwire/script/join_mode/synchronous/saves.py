@@ -1,7 +1,7 @@
 """Makes the machines' weights equal where the script saves them: at a `state_dict()` or a pickle.
 
-Different hardware may round a step differently, so a *repair* gives all machines the leader's
-weights.
+Different hardware may round a step differently, so a *repair* gives all machines the weights of
+the *leader*, which is the member with the lowest number.
 
 If the machines' weights have always been bit-identical, no repair is needed, and no hook is added.
 """
@@ -29,14 +29,15 @@ class SaveRepairs:
     def __init__(self, trained: Trained, stepper: Stepper) -> None:
         self._trained = trained
         self._stepper = stepper
-        self._stepped_at: Place = []
+        self._stepped_at: Place = []  # The script's call stack at its last step, once hooked.
         self._process = os.getpid()
 
     def step_ends(self) -> None:
         """Runs after each step that was taken together with other machines."""
         if self._stepper.manager.repairs.have_differed(self._trained.number):
-            for model in () if self._stepped_at else self._trained.models:
-                after_state_dict(model, _SaveHook(self))
+            if not self._stepped_at:
+                for model in self._trained.models:
+                    after_state_dict(model, _SaveHook(self))
             self._stepped_at = current_place()
 
     def model_is_saved(self) -> None:

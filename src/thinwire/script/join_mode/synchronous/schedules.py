@@ -24,7 +24,7 @@ class Schedules:
 
     Args:
         replica: the replica that holds the optimizers.
-        made_after: see `objects_of`.
+        made_after: an object that is older than the schedulers, which limits the search for them.
     """
 
     def __init__(self, replica: ScriptReplica, made_after: object) -> None:
@@ -52,7 +52,9 @@ class Schedules:
 
     def save(self) -> None:
         """Saves the schedulers' state, unless an earlier state is already saved."""
-        for scheduler in () if self._saved else self._schedulers():
+        if self._saved:
+            return
+        for scheduler in self._schedulers():
             rates = [float(group["lr"]) for group in scheduler.optimizer.param_groups]
             self._saved.append((scheduler, copy(vars(scheduler)), rates))
 

@@ -7,6 +7,8 @@ A *part* is this machine's portion of a split step. To *meet* is to find the oth
 agree on the group and on the step from which it continues. A machine that is behind then catches
 up: its script runs through the missed steps without training. An exchange is *void* if the machines
 were at different batches; see drops.py. A *note* is a few numbers exchanged during a step.
+An *exchange* averages one optimizer's gradient over the *group*, the machines that train together.
+A *frame* is what a machine sends beside its gradient, and a *plan* gives each machine its share.
 """
 
 from __future__ import annotations
@@ -165,6 +167,10 @@ class _ExchangeOutcome(NamedTuple):
 class SyncSession:
     """Replaces the gradients of this process's optimizers with their mean over all machines.
 
+    steps.py calls `add` and `meet` at an optimizer's first step. In each step it then calls
+    `last_pass_begins` (if it foresees that pass), `average`, `optimizer_steps` and `step_ends`. All
+    ranks must call `add`, `meet` and `average` together, since these wait for the first rank.
+
     Args:
         data: the loaders and the plans of this process.
         channel: the channel to the launcher.
@@ -320,6 +326,7 @@ class SyncSession:
     def _meet_once(self) -> bool:
         """Meets the other machines. Returns whether there is a state or steps to catch up on."""
         self.replica.can_skip = self._data.splitter.can_skip
+        # `meet` returns only step counts, which go through JSON. This list keeps the tensors.
         catch_ups: list[CatchUp] = []
 
         def meet(stepper: Stepper) -> Any:
@@ -367,7 +374,10 @@ class SyncSession:
         self._times.forget()
 
     def _on_first_rank(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Runs `call(stepper, *arguments)` on the first rank; all ranks apply the outcome."""
+        """Runs `call(stepper, *arguments)` on the first rank; all ranks apply the outcome.
+
+        With several ranks the result goes through JSON, so callers rebuild a `NamedTuple` from it.
+        """
         if self._size == 1:
             message = self._call_stepper(call, arguments)
         else:
@@ -381,9 +391,10 @@ class SyncSession:
             step_sampler.follow(plans_in(message.plans, step_sampler.plans[-1]))
             self._sampler_plans = step_sampler.plans
             self._tracker.status.share = step_sampler.plans[-1].fractions[step_sampler.machine]
-        for number in message.repaired if self._size > 1 else ():
-            tensors = self.replica.shared_tensors(self.replica.trained[number])
-            broadcast_tensors(tensors.values(), self._device)
+        if self._size > 1:
+            for number in message.repaired:
+                tensors = self.replica.shared_tensors(self.replica.trained[number])
+                broadcast_tensors(tensors.values(), self._device)
         return message.result
 
     def _call_stepper(self, call: Callable[..., Any], arguments: Sequence[Any]) -> _Broadcast:
@@ -393,6 +404,7 @@ class SyncSession:
         manager = stepper.manager
         member = manager.member
         plans = None
+        # Send the plans if they have changed, or if other code has replaced the sampler's.
         is_followed = self._data.step_sampler.plans is self._sampler_plans
         if member.assignment.plans != self._plans or not is_followed:
             self._plans = member.assignment.plans
@@ -417,6 +429,7 @@ class SyncSession:
         manager = self._stepper.manager
         if manager.group is None or manager.is_newcomer or self._drops.is_dropping:
             return []
+        # The group's id and its count of exchanges name this step on all machines.
         step = manager.group.view.group, manager.group.index
         with self._stepper.waiting():
             return self._notes.swap(step, topic, numbers, manager.all_gather)
@@ -468,6 +481,7 @@ class SyncSession:
             stepper.gradient_is_complete(
                 trained.number, trained.steps(), part.fraction, part.plan, part.has_evaluated
             )
+        # The step is now dropped, run through to catch up, averaged, or taken alone.
         trained.is_skipped = False
         trained.is_dropped = False
         trained.is_counted = True
@@ -525,6 +539,7 @@ class SyncSession:
         """
         if part.fraction < 1 and marks is not None and marks.have_changed(optimizer):
             self._warn_of_change(trained)
+        # The divisor is this machine's weight in the mean: 0 for a stale or unassigned gradient.
         is_counted = self._has_gradient and not self._data.step_sampler.is_idle(part.assigning_plan)
         divisor, scale = read_together([part.weight if is_counted else 0.0, self._loss_scale()])
         step = trained.steps()
@@ -726,7 +741,7 @@ class SyncSession:
             return 0
         return crc32(repr((position.size, position.classes, position.head_checksum)).encode())
 
-    # Callbacks for the stepper and the replica.
+    # Callbacks for the replica, and for the stepper; see `Caller` in sync/stepper/stepper.py.
 
     def workload(self) -> Workload:
         return self._data.work()
@@ -785,11 +800,12 @@ class SyncSession:
         )
 
     def _costs(self, machines: int) -> StepCosts:
+        """Estimates the costs of a step in equal parts for `machines`, without the link's."""
         entries = self._entries()
         seconds = self._first_step_seconds
         if self._times.steps:
-            part, fraction = self._times.quick()
-            seconds = part / fraction / machines
+            part_seconds, fraction = self._times.quick()
+            seconds = part_seconds / fraction / machines
         cut = self._data.step_sampler.cut
         passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
         overlap = expected_overlap(seconds / passes if self._size == 1 else 0.0, entries)
@@ -902,6 +918,7 @@ class _StepTotal(NamedTuple):
 def _have_different_terms(frames: Frames) -> bool:
     labels = [frames.headers[machine].batch for machine in frames.counted]
     has_same_batches = len({label.batches for label in labels}) == 1
+    # A count of 0 means that the machines have already exchanged their counts.
     return has_same_batches and len({label.terms for label in labels} - {0}) > 1
 
 

@@ -35,7 +35,13 @@ FIRST_STEPS = 4
 
 
 class SynchronousSteps(CountedSteps, Synchronous):
-    """Follows an optimizer whose gradients are averaged over all machines that are present."""
+    """Follows an optimizer whose gradients are averaged over all machines that are present.
+
+    `synchronize` completes the construction, and must be called first. A step then runs
+    `backward_begins` and `backward_ended` for each pass, `step_begins`, `_before_step` and
+    `_after_step`. The *exchange*, which averages the gradient, happens in `_average`: after the
+    pass that should be the last, or else before clipping, unscaling or the step.
+    """
 
     _is_in_closure = False
     _is_skipping = False
@@ -110,6 +116,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     # The gradient.
 
     def _is_last_pass(self) -> bool:
+        """Returns whether the present backward pass should complete this optimizer's gradient."""
         remaining = self._data.splitter.micro_batches_left
         is_last = (
             self._counter.is_last(self._follower.passes) if remaining is None else remaining == 0
@@ -137,7 +144,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if self.steps < self._trained.first_step + FIRST_STEPS:
             return True
         batches = self._data.batches_of_epoch()
-        return batches is None or batches[0] <= 1
+        return batches is None or batches[0] <= 1  # At most one batch of the epoch remains.
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:
         """Runs before the script clips or unscales its gradients."""
@@ -146,6 +153,10 @@ class SynchronousSteps(CountedSteps, Synchronous):
             self._average(optimizer)
 
     def _average(self, optimizer: Optimizer, has_no_pass: bool = False) -> None:
+        """Averages the gradient if a backward pass has run since the last exchange.
+
+        `has_no_pass` forces an exchange, for gradients that the script has set without such a pass.
+        """
         # A scaler may have skipped the previous step, which must still be counted.
         if (
             self._begun_at is not None
@@ -174,6 +185,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     # The step.
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Runs `_prepare_step` now, or after the step's closure, which computes the gradient."""
         # torch passes the optimizer itself as the first argument.
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):
@@ -194,6 +206,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         return args, {**kwargs, "closure": with_mean}
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
+        """Averages the gradient, and disables a skipped or idle step until `_step_is_counted`."""
         self._average(optimizer)
         if not (self._counter.has_exchanged or is_capturing()) and has_gradient(optimizer):
             self._session.stop_splitting(NO_LOSS)
@@ -229,7 +242,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
             return
         trained = self._trained
         if not trained.is_counted:
-            self.steps -= 1
+            self.steps -= 1  # Cancels the increment in the base class.
         with OWN_TIME:
             super()._after_step(optimizer)
             if trained.is_counted and not self.was_idle:
@@ -289,6 +302,7 @@ class CatchUpSkipper:
 
     def behind(self, step: int, total: float) -> int:
         """Returns how many steps a trainer must skip, given its current and its final step."""
+        # `-step % n` is the distance to the next multiple of n, which is the end of the epoch.
         steps_left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
         return self.steps.steps_to_skip(max(0, min(steps_left, total - step)))
 

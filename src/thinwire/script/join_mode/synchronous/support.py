@@ -1,4 +1,8 @@
-"""Checks whether a machine can take synchronous steps, and explains why if it cannot."""
+"""Checks whether a machine can take synchronous steps, and explains why if it cannot.
+
+With *synchronous* steps (`--sync gradients`) the machines average every gradient. With *local*
+steps (`--sync updates`) they exchange their changes of the weights every few steps.
+"""
 
 from __future__ import annotations
 
