@@ -22,6 +22,7 @@ def checksum_of_data(data: Any) -> int:
     exact = [tensor for tensor in tensors if not tensor.is_floating_point()]
     plain = [field for field in fields if isinstance(field, (*SCALARS, list, tuple))]
     arrays = [crc32(e.tobytes()) for e in fields if isinstance(e, np.ndarray) and e.dtype != object]
+    # If all tensors are floating-point, a few elements at low precision stand in for them.
     coarse = (tensor.flatten()[:4].bfloat16() for tensor in tensors[:4])
     return crc32(repr((plain, arrays, checksum_of_tensors(exact or coarse))).encode()) | 1
 

@@ -1,7 +1,7 @@
 """Watches a model's first batches for a state that it carries from one batch to the next.
 
 Such a state, like the hidden state of an RNN, belongs to particular rows of the batch. It no longer
-fits once a machine's share changes.
+fits once a machine's share of the batch changes.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class CarriedStateWatch:
     Attributes:
         is_carried: whether the model was seen to carry a state.
         is_watching: whether `batch_begins` has anything left to do.
-        is_relevant: False once the model is known to carry no state.
+        is_relevant: False once the model is known to carry no state; `rows_are` is then needless.
     """
 
     def __init__(self) -> None:
@@ -105,6 +105,7 @@ class CarriedStateWatch:
     def _layer_begins(self, layer: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
+        # Only a layer's first call in a batch can get its state from the previous batch.
         if id(layer) in self._called_layers:
             return
         self._called_layers.add(id(layer))
@@ -123,6 +124,7 @@ class CarriedStateWatch:
 
 
 def _storages_in(values: Any) -> set[StorageWeakRef]:
+    """Returns the storages of the tensors that may be a state. They survive a `detach`."""
     tensors: Iterable[Tensor] = tensors_in(values)
     states = (tensor for tensor in tensors if tensor.is_floating_point() and tensor.dim() > 1)
     return {StorageWeakRef(tensor.untyped_storage()) for tensor in states}  # type: ignore[no-untyped-call]

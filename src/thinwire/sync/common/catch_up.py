@@ -2,7 +2,7 @@
 
 A machine that joins late loads the run's weights, but its script starts at its own first step. The
 script then *fast-forwards*: it runs the steps that the run has already taken, without training.
-Both `thinwire run` and `connect` report those steps to a `CatchUpWatch`.
+Both `thinwire run` and `connect` report those steps to a `CatchUpWatch`, and finally call `end`.
 """
 
 from __future__ import annotations
@@ -62,7 +62,8 @@ class CatchUpWatch:
         if (output := self._output) is not None:
             output.close()
             self._output = None
-            # A file that the script writes again later is a true one, and has another stamp then.
+            # The launcher removes a listed file only if it still has this stamp. So a file that
+            # the script writes again later stays.
             for path in output.new_paths:
                 self._listing.add(path, stamp_of(str(path)))
             for folder in (path for path in output.new_paths if path.is_dir()):

@@ -63,7 +63,7 @@ class HeldOutput:
     Args:
         is_loading: returns whether a dataset is running, whose files are a cache of its samples.
         listing: lists the paths that the launcher must remove or restore.
-        is_trial: whether the script never gets to write, so that no line of its logs is kept.
+        is_trial: whether `thinwire plan` only times the script. No line of its logs is then kept.
 
     Attributes:
         new_paths: the files and folders that the script has created meanwhile.
@@ -80,6 +80,7 @@ class HeldOutput:
         self.new_paths: set[Path] = set()
         self._is_loading = is_loading
         self._process = os.getpid()
+        # The existing paths that the script has tried to remove in this step, and that are kept.
         self._spared: set[Path] = set()
         # What to do at the end with each file that is still open.
         self._open_files: list[tuple[ref[IO[Any]], Callable[[IO[Any]], None]]] = []
@@ -111,6 +112,7 @@ class HeldOutput:
                 release(file)
 
     def _patch(self, owner: Any, name: str, replacement: Call) -> None:
+        """Until `close`, sends the script's calls of a function to `replacement(original, ...)`."""
         original = getattr(owner, name)
 
         def patched(*args: Any, **kwargs: Any) -> Any:
@@ -121,6 +123,7 @@ class HeldOutput:
         self._undo.enter_context(replaced(owner, name, patched))
 
     def _is_script_writing(self) -> bool:
+        """Returns whether the nearest caller outside this module and the stdlib is the script."""
         if os.getpid() != self._process or current_thread() is not main_thread():
             return False
         frame = inspect.currentframe()
@@ -201,6 +204,7 @@ class HeldOutput:
             self._note(path)
 
     def _remove(self, remove: Call, path: Any, *args: Any, **kwargs: Any) -> None:
+        """Wraps a removal. An existing path is spared at first, and hidden on a second attempt."""
         output = None if kwargs.get("dir_fd") is not None else _output_path(path)
         if output is None or not self._is_protected(output):
             remove(path, *args, **kwargs)
@@ -215,6 +219,10 @@ class HeldOutput:
     # Open files.
 
     def _open(self, open_file: Call, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        """Wraps `open`. Appended lines go to a second log, and an overwrite to a temporary file.
+
+        `release` is what `close` does to the file if it is still open, so that it reaches `path`.
+        """
         path = None if "r" in mode or "opener" in kwargs else _output_path(file)
         release: Callable[[IO[Any]], None]
         if path is None or ("a" in mode and not self._may_divert(path, mode)):
@@ -250,6 +258,7 @@ class HeldOutput:
             file.truncate()
 
     def _divert_open_files(self) -> None:
+        """Points the logs that are already open at their second files, until `close`."""
         for file, path in _open_logs():
             if not self._may_divert(path, "a"):
                 continue
@@ -286,7 +295,8 @@ class _LineMarker:
         is_marked = os.getpid() == self._process and not text.startswith(("thinwire: ", "\r"))
         lines = []
         for line in text.splitlines(keepends=True):
-            lines.append(PREFIX * (is_marked and self._is_at_line_start and line != "\n") + line)
+            needs_prefix = is_marked and self._is_at_line_start and line != "\n"
+            lines.append(PREFIX + line if needs_prefix else line)
             self._is_at_line_start = line.endswith("\n")
         self._write("".join(lines))
         return len(text)
@@ -306,6 +316,7 @@ def _open_logs() -> Iterator[tuple[io.TextIOWrapper, Path]]:
     for file in objects_of(io.TextIOWrapper, None):
         with suppress(ValueError, OSError, AttributeError):  # The file may be closed.
             path = _output_path(file.name)
+            # Descriptors 0 to 2 are the standard streams.
             is_written = file.writable() and not file.readable() and file.fileno() > 2
             if path is not None and is_written and str(path) != command_options().get("log"):
                 yield file, path

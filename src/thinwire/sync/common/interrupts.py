@@ -30,6 +30,8 @@ REPEAT_SECONDS = 0.5
 class Interrupts:
     """Handles the signals that end one program's training.
 
+    Call `install` before the training, `deliver` after each step, and `remove` at the end.
+
     Args:
         must_wait: returns whether a step is under way.
         on_arrival: called before the script's handler. Its argument is False if the signal has

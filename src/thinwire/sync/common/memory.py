@@ -1,4 +1,8 @@
-"""Chooses where synchronous steps keep the residuals: on the GPU if it has room, else the host."""
+"""Chooses where synchronous steps keep the residuals: on the GPU if it has room, else the host.
+
+A *residual* is what compression has left out of earlier gradients, and a *body* is an encoded
+bucket of gradients. A `GradientMean` holds both for one optimizer.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class MeanPlacement:
     """Makes the `GradientMean` of each optimizer of this process.
 
     Args:
-        outer_on: the value of `--set outer_on`.
+        outer_on: the value of `--set outer_on`: "cpu", "model" (its device), or None to choose.
         get_modules: returns the modules that hold the tensors of the mean with a given number.
         get_optimizers: returns the optimizers that train those tensors.
     """
@@ -105,10 +109,11 @@ class MeanPlacement:
         return make_mean(on_host=True)
 
     def _free_bytes(self, params: Sequence[Tensor], has_stepped: bool) -> int:
+        """Estimates the GPU memory that stays free at the script's highest future peak."""
         budget = GpuBudget(params[:1])
         budget.step_ends()
         memory = memory_of(params[0].device)
-        # This machine's share grows when another machine leaves.
+        # If the others leave, the activations (peak - used) grow to those of a whole batch.
         future_bytes = int((memory.peak - memory.used) * (1 / (self._largest_fraction or 1) - 1))
         if not has_stepped:
             future_bytes += FIRST_STEP_COPIES * bytes_on_cards(list(params))

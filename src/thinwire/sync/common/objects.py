@@ -1,4 +1,4 @@
-"""The objects that `connect` was given, as the entries of a state.
+"""The objects that `connect` was given, as the entries of a state that is stored or sent.
 
 model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
 export/0         the metadata that `thinwire export` needs in addition to those tensors
@@ -80,6 +80,7 @@ class Objects:
         trains = {
             n: any(id(p) in optimized_ids for p in m.parameters()) for n, m in self._modules.items()
         }
+        # The index of the first trained module, which is the one that `thinwire export` writes.
         self._main_index = next(number for number in trains if trains[number])
         self._trains = trains
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
@@ -121,6 +122,7 @@ class Objects:
         settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
         buffers = self.buffers() + [p.data for p in self.trained() if with_weights]
         snapshot = [_get_state(obj) for obj in other_objects], buffers
+        # As the memo of `deepcopy`, this puts the tensors' copies on the host.
         copies = {id(tensor): copy_to_host(tensor.detach()) for tensor in tensors_in(snapshot)}
         states, values = deepcopy(snapshot, copies)
         settings = deepcopy(settings)
@@ -305,9 +307,9 @@ class Objects:
             key = self._key(number, name, value)
             if not isinstance(value, nn.Parameter):
                 entries[key] = value
-            elif not (
-                id(value) in self._changing_ids or (with_frozen and type(value) is nn.Parameter)
-            ):
+                continue
+            may_change = id(value) in self._changing_ids
+            if not (may_change or (with_frozen and type(value) is nn.Parameter)):
                 is_whole = False
             elif (first := first_names.setdefault(id(value), name)) != name:
                 tied[unwrapped_name(name)] = unwrapped_name(first)

@@ -32,7 +32,7 @@ class MachineOptions:
     """The options of a machine that reaches its run through a listener.
 
     Args:
-        identity: this machine's number and incarnation.
+        identity: this machine's number, and its incarnation, which each restart changes.
         listener: the listener's address.
         key: the run's key file.
         channel: the folder that the training process shares with its launcher.
@@ -103,7 +103,7 @@ class MachineOptions:
         """Returns the network that connects this process to the other machines' processes."""
 
         def ports() -> Ports:
-            view = channel.view()
+            view = channel.view()  # What the launcher currently knows of the run.
             local_ports = view.own_port, view.announced_port
             if view.deputy:  # The deputy's HOST:PORT, or "" while the listener serves the store.
                 return Ports(Address.of(view.deputy), view.deputy == view.own_port, *local_ports)

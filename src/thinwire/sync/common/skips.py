@@ -40,6 +40,7 @@ def _undone(optimizer: Optimizer) -> Iterator[None]:
     trained = [p for p in params_of(optimizer) if p.requires_grad]
     tensors = [*trained, *tensors_in([optimizer.state, optimizer.param_groups])]
     values = [copy_to_host(tensor.detach()) for tensor in tensors]
+    # As the memo of `deepcopy`, this keeps the tensors themselves; `values` restores their data.
     uncopied = {id(tensor): tensor for tensor in (*tensors, *params_of(optimizer))}
     state = deepcopy(dict(optimizer.state), uncopied)
     settings = [(options, dict(options)) for options in (vars(optimizer), *optimizer.param_groups)]

@@ -20,7 +20,7 @@ from thinwire.sync.stepper.stepper import LoggedStep
 
 
 class _Totals(NamedTuple):
-    """A script's counters after some step."""
+    """A script's counters after some step. `link` is the bytes in the busier direction."""
 
     step: int = 0
     seconds: float = 0.0
@@ -62,6 +62,7 @@ class StepLog:
         try:
             log = self._log = self._log or self._open(status.step - 1)
             log.write("step", step=status.step, **step._asdict())
+            # Points lie 5% of the elapsed time apart, and at most `GAP` seconds.
             if seconds - self._last_point.seconds >= min(GAP, seconds / 20):
                 self._write_point(log)
         except (ConfigError, OSError) as error:
@@ -84,7 +85,7 @@ class StepLog:
         self._is_closed = True
 
     def make_way(self) -> None:
-        """Closes and renames the file, so that the log of the following rounds can use its name."""
+        """Closes and renames the file, so that the log of local steps can take its name."""
         log = None if self._is_closed else self._log
         self.close()
         if log is not None and log.file.is_file() and not log.file.is_symlink():

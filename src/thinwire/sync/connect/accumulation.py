@@ -2,6 +2,13 @@
 
 A batch without `all_reduce` has either added to the gradient, or has been left out. A machine can
 join, and a state can be stored, only where no gradient is pending.
+
+An *exchange* is the machines' averaging of their gradients in `all_reduce`. For each batch,
+`Session` calls `batch_begins`, and then one of these sequences:
+
+    batch_ends_unreduced                               without `all_reduce`
+    exchange_begins, gradient_is_reduced, step_ends    in a step
+    exchange_begins, batch_is_left_out                 if the machines drop the batch
 """
 
 from __future__ import annotations
@@ -64,10 +71,11 @@ class Accumulation:
         self.is_pending = False
         self.is_manual = not objects.has_optimizer
         self._objects = objects
-        self._weight = 1.0
+        self._weight = 1.0  # This machine's fraction of the latest batch.
         self._has_user_weight = False
         self._has_stepped = False
         self._checksum_of_weights = 0
+        # The gradients before the current batch; a change shows that it had a backward pass.
         self._gradients: list[ref[Tensor]] = []
         self._versions: list[int] = []
 

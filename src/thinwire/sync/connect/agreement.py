@@ -128,6 +128,7 @@ class LoopAgreement:
         """
         outcome = Outcome.TAKE
         for machine, farewell in sorted(_parse_farewells(farewells).items()):
+            # That machine has skipped this batch before it ended, so this one skips it, too.
             if farewell.steps == step and farewell.batches >= max(1, batches):
                 self._log_left_out(machine, step)
                 outcome = Outcome.LEAVE_OUT
@@ -193,7 +194,7 @@ class LoopAgreement:
 
     def _log_left_out(self, machine: int, step: int) -> None:
         self._left_out_batches += 1
-        if math.log10(self._left_out_batches).is_integer():
+        if math.log10(self._left_out_batches).is_integer():  # The 1st, 10th, 100th, ...
             log_warning(
                 "machines-differ",
                 "at step %d, machine %d has passed a batch without run.all_reduce(), so this "
@@ -204,7 +205,11 @@ class LoopAgreement:
     def _align_rates(
         self, frames: Frames, other_machine: int, optimizers: Sequence[Optimizer], step: int
     ) -> None:
-        """Handles a difference between the rates of this machine and `other_machine`."""
+        """Handles a difference between the rates of this machine and `other_machine`.
+
+        One of them is the reference. The other adopts its current rates, and raises a ConfigError
+        if the last step has already used different ones.
+        """
         is_reference = self._machine == self._reference
         late_machine = other_machine if is_reference else self._machine
         reference_rates = frames.infos[self._reference].rates
@@ -215,8 +220,8 @@ class LoopAgreement:
         for index, (late_rate, rate) in enumerate(zip(late_rates, reference_rates, strict=True)):
             if late_rate is None or rate is None or late_rate == rate:
                 continue
-            is_present = index < len(groups)
-            if is_present and not is_reference:
+            is_current = index < len(groups)  # The last used rates follow; see `rates`.
+            if is_current and not is_reference:
                 set_option(groups[index], "lr", rate)
             if math.isclose(late_rate, rate, rel_tol=RATE_TOLERANCE):
                 continue
@@ -224,12 +229,12 @@ class LoopAgreement:
                 f"machine {late_machine} has the learning rate {late_rate:g}, and machine "
                 f"{self._reference} has {rate:g}"
             )
-            if not (is_present or is_reference):
+            if not (is_current or is_reference):
                 raise ConfigError(
                     f"in the step before step {step}, {difference}. Set the rate before "
                     f"run.all_reduce(), which makes it equal. {USE_RUN_STEP}"
                 )
-            if is_present and not self._has_warned_of_rates:
+            if is_current and not self._has_warned_of_rates:
                 self._has_warned_of_rates = True
                 log_warning(
                     "loop-variables",
@@ -241,6 +246,8 @@ class LoopAgreement:
 
 def _has_skipped(frames: Frames, *machines: int) -> bool:
     """Returns whether one of two machines is ahead because it has left out a batch."""
+    # `batch.place` is (loop, index), and `batch.batches` counts batches since the last exchange. If
+    # that exceeds `gradient.passes`, the batches in the gradient, one was skipped.
     headers = (frames.headers[machine] for machine in machines)
     behind, ahead = sorted(headers, key=lambda header: header.batch.place)
     if not behind.batch.batches:  # The other machine has left this batch after its first exchange.

@@ -28,6 +28,7 @@ Path = tuple[Any, ...]
 """The keys and indices that lead from a batch to one of its fields."""
 
 MAX_CHANNELS = 4
+"""A 3-D tensor whose first dimension is at most this long may be a single image."""
 MAX_ALIKE_FIELDS = 4
 """A longer list of similar tensors more likely holds samples than fields."""
 CHECKED_BATCHES = 2
@@ -117,6 +118,7 @@ class BatchLayout:
             yield
 
     def _fields(self, value: Any, path: Path, dim: Dim | None) -> Iterator[Field]:
+        """Yields the fields in `value`, which lies at `path` in the batch. `dim` applies to it."""
         if isinstance(dim, Mapping | list | tuple):
             for key, field_dim in _dims_by_key(value, dim):
                 if field_dim is not None:
@@ -140,7 +142,9 @@ class BatchLayout:
         if dim == "list":
             # A pair of lists, such as images and targets, is itself a list of fields.
             is_pair = type(value) is tuple and isinstance(value[0], list | tuple)
-            return bool(path) or not (is_pair or len({_sample_type(item) for item in value}) > 1)
+            if path:  # Only the batch itself can be a list of fields.
+                return True
+            return not (is_pair or len({_sample_type(item) for item in value}) > 1)
         if path not in self._holds_samples:
             self._holds_samples[path] = self._guess_if_samples(value, is_named=dim is not None)
         return self._holds_samples[path]
@@ -184,6 +188,7 @@ class BatchLayout:
                         f"a batch has {len(values)} tensors of {len(values)} rows each", NAME_LIST
                     )
                 return False
+            # Items that each have a full batch's length are fields.
             return not {len(value) for value in values} <= {max(self._sizes)}
         return True
 
@@ -202,6 +207,7 @@ class BatchLayout:
             )
 
     def _check_layer(self, shapes: set[tuple[int, int]], layer: Any, args: Sequence[Any]) -> None:
+        """Refuses a layer's input if its (time, samples) are a field's (cut, second) lengths."""
         if torch.compiler.is_compiling() or not args:
             return
         if not isinstance(args[0], Tensor) or args[0].dim() != 3:

@@ -12,6 +12,7 @@ from thinwire.sync.state.states import read_newest_state
 
 def exported_state(store: Store) -> tuple[int, Exported] | None:
     """Returns the steps and the model of the script's first optimizer; None without a state."""
+    # Any state is newer than position -1. The callback ignores the progress of the read.
     state = Driver(store, STORE_TIMEOUT).drive(read_newest_state(-1, lambda done, total: None))
     if state is None:
         return None
@@ -19,6 +20,7 @@ def exported_state(store: Store) -> tuple[int, Exported] | None:
     number = min(int(name.split("/")[1]) for name in state.entries if name.startswith("model/"))
     prefix = f"model/{number}/"
     model = {n.removeprefix(prefix): t for n, t in state.entries.items() if n.startswith(prefix)}
+    # `tied` maps a tied weight's name to its stored name. `is_whole`: no frozen one is missing.
     files, tied, is_whole = state.entries[f"export/{number}"]
     model |= {name: model[first].clone() for name, first in tied.items()}
     if not is_whole and "adapters" not in files.get(NOTES, ""):

@@ -2,7 +2,8 @@
 
 An *iteration* is one run of the loop's body. It is a step if it calls `all_reduce`. In
 `Run.batches`, any other iteration accumulates its batch or skips it. An iteration *without effect*
-runs the script's code, but changes none of its objects.
+runs the script's code, but changes none of its objects. A *replay* is such an iteration: a program
+that resumes after a loop's last step runs it, so that the loop's variables are assigned.
 
 A generator does not learn why a `for` statement was left: by a `break`, after which the script may
 return to the loop, or by an error. So such an iteration stays open until the script's next call
@@ -87,6 +88,7 @@ class LoopIterator(Generic[T]):
     @never_compiled
     def __iter__(self) -> Iterator[T]:
         # A script may return to an iterator, as with `islice`, but a progress bar does not.
+        # A progress bar, such as tqdm, is recognized by iterating from within a generator.
         is_in_bar = bool(sys._getframe(1).f_code.co_flags & inspect.CO_GENERATOR)
         # With `yield from`, leaving one `for` statement would end the generator for the next.
         for item in never_traced(self._items):
@@ -131,7 +133,7 @@ class Iteration:
     """The state of one iteration of a loop.
 
     Args:
-        is_replay: see `Item`.
+        is_replay: whether the iteration is a replay; see the module's docstring.
         share: this machine's share of the step; None until the step's data is split.
         is_splitting: whether the loop over `split` has yet to end.
         state: see `IterationState`.
@@ -186,6 +188,7 @@ class Iterations:
         self._is_store_due = False
         # Whether that interrupt has made the script leave its loop.
         self._was_left_by_signal = False
+        # Open from `_before_step` to `_after_step` if that optimizer step must have no effect.
         self._skipping = ExitStack()
         self._hooks = ExitStack()
         add = self._hooks.enter_context
@@ -204,9 +207,9 @@ class Iterations:
         current = self.current
         if current is None:
             return self._replica.position
-        if current.is_left:
-            return self._replica.position + current.is_step
-        return self._replica.position - current.is_replay
+        if current.is_left:  # The position does not count this iteration yet.
+            return self._replica.position + (1 if current.is_step else 0)
+        return self._replica.position - (1 if current.is_replay else 0)
 
     @property
     def signal(self) -> int:
@@ -400,10 +403,12 @@ class Iterations:
             raise ConfigError("this loop has ended without any call of run.all_reduce()")
 
     def _gradient_marks(self) -> object:
+        """Returns a value that changes whenever a gradient is replaced or written to."""
         gradients = self._objects.gradients()
         return [*map(id, gradients)], versions_of(gradients)
 
     def _iteration_ends(self) -> None:
+        """Undoes the current iteration if it must have no effect, and counts it unless replayed."""
         iteration = self.current
         assert iteration is not None
         session = self._session
@@ -420,6 +425,7 @@ class Iterations:
         self.current = None
 
     def _loop_ends(self, last_iteration: Iteration | None) -> None:
+        """Runs when a loop has no more items. It may open an iteration for a late `all_reduce`."""
         self._is_in_loop = False
         loops = self._loops
         if self._session is not None and not loops.is_behind:
@@ -436,7 +442,7 @@ class Iterations:
                 self._session.step_begins()
         elif loops.was_stopped or loops.is_behind:
             # Such a call has no gradient to reduce here, and must have no effect.
-            share = Share(1, [0], False)
+            share = Share(items=1, indices=[0], adds_up=False)
             self.current = Iteration(
                 share=share, state=IterationState.AFTER_LOOP, undo=lambda: None
             )
@@ -452,6 +458,7 @@ class Iterations:
             iteration.undo = None
 
     def _undoer_of_replay(self) -> Callable[[], None]:
+        """Sets the gradients aside, and returns a function that undoes a replay's changes."""
         undo_objects = self._objects.undoer(self._is_manual())
         rng = self._replica.rng()
         gradients = {p: p.grad for p in self._objects.trained()}
@@ -522,7 +529,8 @@ class Iterations:
             return
         if not iteration.reduced:
             session.accumulation.loop_is_left()
-        has_stepped = iteration.reduced <= iteration.stepped or session.accumulation.is_manual
+        all_have_stepped = iteration.reduced <= iteration.stepped  # A subset test.
+        has_stepped = all_have_stepped or session.accumulation.is_manual
         is_complete = iteration.is_step and has_stepped and not iteration.is_cut_short
         self._was_left_by_signal = self.is_interrupted
         end = self._loops.position_after_loop(iteration.is_step, is_over=False)

@@ -3,7 +3,8 @@
 A program may have several loops. On a newcomer, the loops that the run has completed yield nothing,
 and the state is loaded again when the newcomer reaches the loop that the other machines are in.
 
-An *iteration* is one run of a loop's body. To *meet* is to run the rendezvous before a step.
+An *iteration* is one run of a loop's body. To *meet* is to run the rendezvous before a step, which
+may load a state. That replaces `replica.loop_position` by a new object, which `is` then detects.
 """
 
 from __future__ import annotations
@@ -76,13 +77,14 @@ class Loops:
         self.items_left: int | None = None
         self._replica = replica
         self._session = session
-        self._loop_count = 0
+        self._loop_count = 0  # The loops that this program has begun, so the current one's number.
         self._epochs_calls = 0
         # These epochs count only once the program continues, since an interrupt also ends a loop.
         self._ended_epochs: dict[int, tuple[int, int]] = {}
         self._skipped_loops = 0
         self._loops_after_end = 0
-        self._is_met = False
+        self._is_met = False  # Whether the meeting before the next iteration has taken place.
+        # A received state of a later loop, which is loaded again when that loop begins.
         self._state: Mapping[str, Any] | None = None
         # The position at which the current loop has yielded last; a loaded state replaces it.
         self._yielded_at: LoopPosition | None = None
@@ -116,7 +118,7 @@ class Loops:
         with suppress(TypeError):
             length = len(loader)  # type: ignore[arg-type]
         batches: Iterator[Any] = iter(())
-        first_batch = _END
+        first_batch = _END  # Kept for a replay, if the loader is opened after its last batch.
         opened_at = None
         while True:
             # No newcomer should read a whole epoch only to find its end.
@@ -151,6 +153,7 @@ class Loops:
         try:
             while not self.was_stopped:
                 if self.is_behind:
+                    # Jump to the run's epoch, and count the loops before it as begun.
                     reached = self._replica.epochs.get(call, (start, 0))
                     epoch, self._loop_count = max((epoch, self._loop_count), reached)
                 if epoch >= stop:
@@ -219,7 +222,11 @@ class Loops:
         )
 
     def _script_continues(self, key: int) -> None:
-        """Gives the script's own code the RNG state that it had in the run, as for a shuffle."""
+        """Gives the script's own code the RNG state that it had in the run, as for a shuffle.
+
+        A program that is not behind records that state instead. `key` is the number of the call of
+        `epochs` whose epoch begins, or `AFTER_LOOP`.
+        """
         replica = self._replica
         if self._session is None:
             return
@@ -235,7 +242,9 @@ class Loops:
     def _hold_output_if_behind(self, session: Session) -> None:
         """Holds back what the program writes after a loop, if the run has taken steps since."""
         position = self._replica.loop_position
-        has_later_steps = position.loop > self._loop_count + (not position.index)
+        # At index 0, the run has taken no step in its current loop yet.
+        last_loop_with_steps = position.loop if position.index else position.loop - 1
+        has_later_steps = last_loop_with_steps > self._loop_count
         if has_later_steps:
             session.catch_up.hold_output()
         else:
@@ -255,7 +264,8 @@ class Loops:
         self._has_yielded = False
         self.has_skipped = False
         self._generators = []
-        self._loops_after_end += self.was_stopped
+        if self.was_stopped:
+            self._loops_after_end += 1
         if self._loops_after_end > MAX_LOOPS_AFTER_END:
             raise ConfigError(
                 "the run has ended, but the program keeps starting loops. Break out of the outer "
@@ -329,15 +339,16 @@ class Loops:
         # Workers that persist draw their seed only for a loader's first epoch.
         has_workers = has_persistent_workers(inner)
         current_rng = replica.rng()
-        if not position.epoch_rng:
+        if not position.epoch_rng:  # The epoch is new: record how it begins, for later machines.
             generator_states = [generator.get_state() for generator in self._generators]
             position.epoch_rng = current_rng | {
                 "loader": generator_states,
                 "has workers": has_workers,
             }
             return iter(loader), _END
+        # Repeat the run's epoch: with the same workers and RNG state, up to the same batch.
         if position.epoch_rng["has workers"] and not has_workers:
-            iter(inner)
+            iter(inner)  # Starts the workers.
         elif has_workers and not position.epoch_rng["has workers"]:
             end_persistent_workers(inner)
         replica.set_rng(position.epoch_rng)
@@ -355,7 +366,7 @@ class Loops:
         if position.is_over:
             self._set_generators(position.loader_rng)
             batches = iter(())
-        for _ in islice(batches, max(0, position.index - 1)):
+        for _ in islice(batches, max(0, position.index - 1)):  # `first_batch` is already read.
             self._session.tracker.shows_life()
         replica.set_rng(current_rng)
         return batches, first_batch

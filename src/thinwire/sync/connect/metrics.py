@@ -60,6 +60,7 @@ class CountWatch:
                 continue
             values.append(number)
             are_whole = len(values) == WATCHED_STEPS and all(map(float.is_integer, values))
+            # A constant, or a value that is only ever 0 or 1, is no evidence of a count.
             if _is_integer(raw_metrics[name]) or (are_whole and max(values) > max(1, min(values))):
                 warn_once(
                     "averaged-count",

@@ -1,5 +1,8 @@
 """Implements `Replica`, the interface to a machine's training state, for a user's loop.
 
+A *state* is a dict of named entries, which is stored, or sent to a machine that joins later.
+state/replica.py documents the methods that have no docstring here.
+
 In addition to the entries of common/objects.py, a state has:
 
     position    a `LoopPosition`
@@ -88,7 +91,7 @@ class LoopReplica:
         variables: watches the script's own variables.
         variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
-        why_intolerant: see `TrainingEstimates`; None before the first step.
+        why_intolerant: why noise may harm the training, or ""; None before the first step.
         times: the durations of the latest steps.
         means: the gradient means, numbered 0 for all optimizers together, or else 1 + an
             optimizer's index.
@@ -118,6 +121,7 @@ class LoopReplica:
     @property
     def steps(self) -> Steps:
         override = self._override_entries
+        # All optimizers count as one, number 0.
         return {0: self.loop_position.steps if override is None else override["position"]["steps"]}
 
     @property
@@ -200,7 +204,7 @@ class LoopReplica:
         entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
         seconds, fraction = self.times.quick() if self.times.steps else (UNTIMED_STEP, 1.0)
         factoring = factoring_seconds(entries, self.objects.device)
-        step = seconds / fraction / machines
+        step = seconds / fraction / machines  # `seconds` was for that fraction of a step's samples.
         return StepCosts(step, Wait(), max(BLOCK, entries), factoring=factoring)
 
     def estimates(self) -> TrainingEstimates:

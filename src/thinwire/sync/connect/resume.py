@@ -37,7 +37,7 @@ class KeptState:
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
         tensors = {id(tensor): tensor for tensor in tensors_in(entries)}
-        self._shared = []
+        self._shared = []  # The tensors beyond `MAX_COPIED_BYTES`, which are not copied.
         size = 0
         for key, tensor in sorted(tensors.items(), key=lambda item: item[1].nbytes):
             size += tensor.nbytes
@@ -59,10 +59,15 @@ class KeptState:
 
 
 class ResumePoints:
-    """Tracks the latest point from which one program could resume exactly."""
+    """Tracks the latest point from which one program could resume exactly.
+
+    `Session` calls `step_may_begin` and `update_begins` in each step, `loop_ends` or `loop_is_left`
+    after a loop, and `latest` after an interrupt.
+    """
 
     def __init__(self, replica: LoopReplica) -> None:
         self._replica = replica
+        # Set while the live objects still have the state of that position, so no copy is needed.
         self._boundary: Boundary | None = None
         self._end_of_loop: KeptState | None = None
         # The state of a loop that was left, in case the cause turns out to be an interrupt.

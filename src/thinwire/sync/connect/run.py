@@ -2,6 +2,8 @@
 
 An *iteration* is one run of the loop's body. A *share* is the part of a step's samples or
 micro-batches that one machine computes, and a `Cut` says how a step can be divided into shares.
+A `Run` has a `Session` only if other machines can join, and a `Sidecar` (its own launcher process)
+only if it has a session and `thinwire run` has not started it.
 """
 
 from __future__ import annotations
@@ -162,6 +164,8 @@ class Run:
         self._iterations = Iterations(replica, session, self._loops)
         self._is_closed = False
         self._process = os.getpid()
+        # The `_grad_versions` after each optimizer's last `all_reduce`, to detect a missing
+        # `zero_grad`.
         self._versions: dict[Optimizer, list[tuple[int, int]]] = {}
         self._counts = CountWatch()
         self._checked_batches = 0
@@ -177,7 +181,7 @@ class Run:
     @property
     def index(self) -> int:
         """The current batch's index in its loader. Unlike `enumerate`, it survives a resume."""
-        return self._replica.loop_position.index - self._iterations.is_replay
+        return self._replica.loop_position.index - (1 if self._iterations.is_replay else 0)
 
     @property
     def machine(self) -> int:
@@ -273,6 +277,7 @@ class Run:
         return never_traced(self._split(micro_batches))
 
     def _split(self, micro_batches: Iterable[T]) -> Iterator[T]:
+        """Implements `split`. A step may be split again after an `all_reduce`, as in a GAN."""
         step = self._iterations.current_for("run.split()")
         if step.share is not None and not (step.share.adds_up and step.reduced):
             raise ConfigError(
@@ -288,7 +293,9 @@ class Run:
             self._loops.check_data(items)
         share = self._assign_share(step, Cut("micro-batch", len(items)), items)
         step.uncleared = {
-            o for o, old in self._versions.items() if old and old == _grad_versions(o)
+            optimizer
+            for optimizer, reduced_versions in self._versions.items()
+            if reduced_versions and reduced_versions == _grad_versions(optimizer)
         }
         step.is_splitting = True
         if session is None:
@@ -454,6 +461,7 @@ class Run:
         return self._session if step.undo is None else None
 
     def _assign_share(self, step: Iteration, cut: Cut, data: Any) -> Share:
+        """Sets and returns `step.share`. In a session, it also starts this machine's own RNG."""
         step.share = Share(cut.items, list(range(cut.items)), cut.unit == "micro-batch")
         if (session := self._active_session(step)) is not None:
             step.share = session.assign_share(cut, data)
@@ -526,6 +534,7 @@ class Run:
         return self._iterations.is_interrupted or bool(was_stopped)
 
     def _leave(self, error: BaseException | None) -> None:
+        """Closes the loops, the session and the sidecar, in that order, even if one fails."""
         signal_number = 0
         if self._is_interrupted(error):
             signal_number = self._iterations.signal or signal.SIGINT
@@ -562,5 +571,6 @@ def _experiment(objects: Objects, file_or_cell: str) -> list[str]:
 
 
 def _grad_versions(optimizer: Optimizer) -> list[tuple[int, int]]:
+    """Returns the id and version counter of each group's first gradient, to detect a change."""
     grads = (p.grad for group in optimizer.param_groups for p in group["params"][:1])
     return [(id(grad), version_of(grad)) for grad in grads if grad is not None]

@@ -5,7 +5,11 @@ is a process beside the script that sends the machine's heartbeats. To *meet* is
 rendezvous before a step. A *plan* gives each machine its share of a step, and a `Cut` says into
 which items (samples or micro-batches) the step can be divided.
 
-An *iteration* is one run of the loop's body.
+An *iteration* is one run of the loop's body. An *exchange* averages the machines' gradients, and a
+*frame* is the metadata that each sends with it. `manager.group` is None while a machine is alone.
+
+A step calls `meet`, `step_begins`, `assign_share`, `last_pass_begins`, `all_reduce`,
+`optimizer_steps`, `step_ends` and `step_may_begin`, from loops.py, iterations.py and run.py.
 """
 
 from __future__ import annotations
@@ -174,8 +178,9 @@ class Session:
         self._agreement = LoopAgreement(identity.machine)
         self._farewells: dict[int, bytes] = {}
         self._has_run_ended = False
-        # Any other machine gets these once it leads, since they add work to every step.
+        # These add work to every step, so only the listener has them, or a machine once it leads.
         self._resume_points = ResumePoints(replica) if identity.listens else None
+        # What an interrupt has stored last: None at first, and () once `NO_EXACT_STATE` is logged.
         self._stored_position: object = None
 
     @property
@@ -256,6 +261,7 @@ class Session:
         return len(cut.taken(plan.shares, self._machine, cut.items))
 
     def _next_plan(self) -> Plan:
+        """Returns the next step's plan. `group.index` is 0 before a group's first exchange."""
         member = self.manager.member
         group = member.group
         if group is None:
@@ -405,7 +411,9 @@ class Session:
         while not self.is_stopping:
             peers = self._channel.view().peers
             running = [peer for peer in peers.values() if peer.state in RUNNING]
-            ready = 1 + len(running) + len(just_ended(peers)) * self._options.identity.skips_failed
+            ended = len(just_ended(peers))
+            # This machine, the running ones, and any that the run need not wait for.
+            ready = 1 + len(running) + (ended if self._options.identity.skips_failed else 0)
             if ready < self._machines and not any(peer.trains for peer in running):
                 start_wait.check(REAL.monotonic() - start_time, ready)
             elif not self._channel.has(UNDECIDED):
@@ -500,7 +508,10 @@ class Session:
             self._stepper.timer.mark_micro_batch()
 
     def uncomputed_share(self, share: Share) -> list[int] | None:
-        """Returns this machine's part of the uncomputed micro-batches; None if all are done."""
+        """Returns this machine's part of the micro-batches that a lost machine has left undone.
+
+        Call it until it returns None. An empty list means that only other machines have work left.
+        """
         if not share.counts or self._plan.active_machines == [self._machine]:
             return None
         local_note = json.dumps([share.items, share.indices]).encode()
@@ -523,6 +534,7 @@ class Session:
             missing -= set(done_indices)
         if not missing:
             return None
+        # Deal the missing indices out in turn, among the machines that have answered.
         return sorted(missing)[sorted(notes).index(self._machine) :: len(notes)]
 
     def all_reduce(
@@ -545,10 +557,11 @@ class Session:
         if is_sum:
             means = {**metrics.means, **metrics.sums}
             metrics = Metrics({name: to_whole * value for name, value in means.items()}, {})
+        # The divisor is this machine's weight in the mean of all machines' gradients.
         divisor = weight
         if divisor is None:
             divisor = share.fraction if is_sum else share.samples
-        reduced = None
+        reduced = None  # Stays None if this machine is alone.
         outcome = Outcome.TAKE
         with OWN_TIME:
             position = self._replica.position
@@ -556,8 +569,9 @@ class Session:
             if self.manager.group is not None:
                 reduced_optimizers = optimizers if optimizer is None else [optimizer]
                 gradient = self._gradient(mean_number, params, reduced_optimizers, metrics)
-                # `counts` is a bool, so a share that only repeats an item gets no weight.
-                gradient = gradient._replace(divisor=divisor * share.counts, is_sum=is_sum)
+                if not share.counts:  # A share that only repeats an item gets no weight.
+                    divisor = 0.0
+                gradient = gradient._replace(divisor=divisor, is_sum=is_sum)
                 reduced, outcome = self._exchange(gradient, reduced_optimizers)
             if self._farewells and outcome is Outcome.TAKE:
                 farewells = self._farewells

@@ -127,6 +127,7 @@ def _script_frames() -> Iterator[FrameType]:
 
 
 def _script_numbers() -> Numbers:
+    """Returns the numbers among the script's variables and `self` attributes; inner frames win."""
     numbers: Numbers = {}
     for frame in _script_frames():
         values = names_of(frame)

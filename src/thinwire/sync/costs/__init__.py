@@ -1,4 +1,4 @@
-"""Chooses a group's width and its machines by timing real steps.
+"""Chooses a group's width (bits per gradient element) and its machines by timing real steps.
 
     steps.py           the measured times of the steps
     width_search.py    tries the widths that the loss allows, and keeps the fastest

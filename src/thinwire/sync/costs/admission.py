@@ -2,6 +2,8 @@
 
 A *probe* is a short test transfer to the listener. A machine that *stands by* is idle, and asks to
 be admitted again later. A newcomer's *gap* is the number of steps by which it is behind the run.
+The *leader* is the member that admits newcomers, and sends them the state. With *local steps*, the
+alternative to synchronous ones, machines average their weights only every few steps.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ WEIGHT_BYTES = 4
 STATE_BYTES = 12
 """The bytes per parameter with synchronous steps: the weights, and Adam's state."""
 STEPS_OF_TRIAL = 12
+"""The assumed number of slow steps before a run drops a newcomer that does not help."""
 CHEAP_TRIAL_SECONDS = 10.0
 """A machine is simply tried if its pause and its first steps cost the run less than this."""
 NO_GAIN = (
@@ -52,7 +55,7 @@ class TrainingEstimates(NamedTuple):
         first_step: the seconds from the first batch to the end of its backward pass; 0 if unknown.
         steps_left: the number of remaining steps; None if the script does not show its end.
         exchanges: the number of exchanges in each step.
-        why_intolerant: why noise may harm the training; "" for a kind that bears them.
+        why_intolerant: why noise may harm the training; "" for a kind that bears it.
     """
 
     first_step: float = 0.0
@@ -67,7 +70,7 @@ def is_too_slow(probed: StepCosts) -> bool:
     # A link that needs low-rank factors even then gets no benefit of the doubt: they cost time that
     # a first step does not show, and a wrong guess would leave the run no faster than one machine.
     optimistic = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
-    return best_bits(optimistic) == best_bits(probed) == LOCAL
+    return best_bits(optimistic) == best_bits(probed) == LOCAL  # Both prefer local steps.
 
 
 def state_seconds(costs: StepCosts) -> float:
@@ -91,6 +94,7 @@ def why_not_worth(costs: StepCosts, machines: int, pause: float, steps: float) -
         >>> why_not_worth(costs, 2, pause=20, steps=10)
         'sending it the state takes 20 s, which its next 10 steps would not repay'
     """
+    # The seconds of a step without the newcomer, whose work the others would divide.
     without = costs.step * machines / (machines - 1)
     optimistic = costs._replace(link=Wait(costs.link.latency, costs.link.per_byte / PROBE_ERROR))
     first_loss = STEPS_OF_TRIAL * max(0.0, optimistic.seconds(costs.safe_bits) - without)
@@ -148,6 +152,7 @@ def why_no_local_steps(why_intolerant: str) -> str:
 def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
     """Returns whether a newcomer that is `gap` steps behind can join only if the run waits.
 
+    `gap_before` is its gap when it last asked, or inf. A gap counts the steps of all `optimizers`.
     The newcomer's last `MAX_READ_AHEAD` steps have parts of the usual size. If it is half as fast
     as the run, those steps take as long as the run's new steps, so it would stay behind forever.
 
@@ -155,7 +160,8 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
         >>> needs_a_pause(34, 36, 1), needs_a_pause(17, 34, 1), needs_a_pause(900, 900, 1)
         (True, False, False)
     """
-    return (1 - MIN_PROGRESS) * gap_before < gap <= 2 * MAX_READ_AHEAD * optimizers
+    gains_too_little = gap > (1 - MIN_PROGRESS) * gap_before
+    return gains_too_little and gap <= 2 * MAX_READ_AHEAD * optimizers
 
 
 def log_slow_link(machine: int, reason: str, slow_probes: int) -> None:
@@ -169,10 +175,13 @@ def log_slow_link(machine: int, reason: str, slow_probes: int) -> None:
 
 
 def costs_in(reports: Reports, floor: float = SAFE_BITS) -> StepCosts:
-    """Returns the costs of a step of members of which one has a share; see `Guard.floor`."""
+    """Returns the costs of a step, from the reports of members of which at least one computes.
+
+    `floor` is the fewest bits that the loss allows. The user's `--min-bits` replaces it.
+    """
     step = max(report.step.seconds for report in reports.values() if report.has_share)
     links = [report.link for report in reports.values()]
-    link = LinkReport(*map(max, zip(*links, strict=True)))
+    link = LinkReport(*map(max, zip(*links, strict=True)))  # The maximum of each field.
     slowest = max(links, key=lambda link_report: link_report.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()

@@ -23,12 +23,13 @@ def describe_bottleneck(
         link_advice: the remedy for a slow link.
     """
     steps = without_longest(steps)
-    cost = fmean(step.cost for step in steps)
-    parts = script_seconds(steps)
+    cost = fmean(step.cost for step in steps)  # What the exchange of gradients adds to a step.
+    parts = script_seconds(steps)  # By machine: the mean seconds of its own work.
     slowest = max(parts, key=parts.__getitem__)
-    usual = quantile((step.samples[slowest].script for step in steps), 0.5)
+    usual = quantile((step.samples[slowest].script for step in steps), 0.5)  # The median.
     fastest = min(parts, key=parts.__getitem__)
     report = reports[fastest].step
+    # Maps each message to the seconds that its cause costs, which then fill the message's {}.
     causes = {
         f"The link adds {{}} to a step. {link_advice}": min(cost, transfer),
         "Compression and messages add {} to a step. Try a larger batch": cost - transfer,

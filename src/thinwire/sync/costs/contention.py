@@ -2,7 +2,7 @@
 
 In a *solo step*, one machine computes while its neighbours wait. Machines that share a kernel are
 known to be neighbours. Virtual machines only may be, so they take fewer solo steps, and a solo step
-counts only if it stands out from the noise.
+counts only if it stands out from the noise. A *whole step* is all machines' samples of a step.
 """
 
 from __future__ import annotations
@@ -85,13 +85,16 @@ def whole_steps_alone(reports: Reports, min_solo_steps: int = 1) -> dict[int, fl
     measured = [report for report in reports.values() if report.solo_steps >= min_solo_steps]
 
     def contention_factor(report: Report) -> float:
+        """Returns the factor, at most 1, by which a step shrinks while the neighbours are idle."""
         if report.was_timed_alone:
             return 1.0
         has_measured = report.solo_steps >= min_solo_steps
-        if sum(_on_one_kernel(report, other_report) for other_report in reports.values()) < 2:
+        machines_on_kernel = sum(_on_one_kernel(report, other) for other in reports.values())
+        if machines_on_kernel < 2:  # It has no known neighbour.
             return report.contention if has_measured and report.is_contention_clear else 1.0
         if has_measured:
             return report.contention
+        # Borrow the most cautious measurement of a neighbour.
         return max((e.contention for e in measured if _on_one_kernel(report, e)), default=1.0)
 
     return {

@@ -4,7 +4,8 @@ A group needs these estimates only to begin, to admit a machine, and to compare 
 steps. It chooses its width by timing real steps; see width_search.py. `thinwire plan`
 uses the estimates, too.
 
-A *width* is a number of bits per gradient element, and a *body* is an encoded gradient.
+A *width* is a number of bits per gradient element, and a *body* is an encoded gradient. With *local
+steps*, machines exchange no gradients, and average their weights in a *round* every few steps.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
 """The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
 STEPS_OF_ROUND = 8
+"""The assumed number of local steps per round."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of the time of a forward and a backward pass."""
 
@@ -126,12 +128,13 @@ def factoring_seconds(entries: int, device: torch.device) -> float:
 def gradients_on_link(machines: int, owners: int | None = None) -> float:
     """Returns how many gradients the busiest link carries in each direction per step.
 
-    By default, all machines own shards.
+    `owners` is the number of machines that each sum one shard of the gradient; by default all.
 
     Example:
         >>> gradients_on_link(2), gradients_on_link(8), gradients_on_link(8, owners=1)
         (1.0, 1.75, 7.0)
     """
+    # An owner sends the others' shards, 1 - 1 / owners, and its sum to machines - 1 receivers.
     return 1 + (machines - 2) / (owners or machines)
 
 
@@ -164,7 +167,9 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
     affordable = fastest + max(MARGIN_SHARE * fastest, MARGIN_SECONDS)
     best = max(bits for bits in seconds if seconds[bits] <= affordable)
     is_small = costs.entries <= SMALL_GRADIENT
-    return max(filter(costs.is_cheap, WIDTHS)) if best == costs.safe_bits and is_small else best
+    if best == costs.safe_bits and is_small:
+        return max(filter(costs.is_cheap, WIDTHS))
+    return best
 
 
 def sizes_of_probe(entries: int) -> list[int]:

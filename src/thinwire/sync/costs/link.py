@@ -1,5 +1,8 @@
 """Measures a machine's links: first by a probe to the listener, and then by its exchanges.
 
+A *probe* is a short test transfer, and an *exchange* is one step's transfer of gradients. A message
+is *due* when it would have arrived over a link of unlimited bandwidth.
+
 A busy host can only lengthen a transfer, so a link is as fast as the quickest recent one.
 """
 
@@ -75,6 +78,7 @@ class LinkTimer:
 
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
         """Returns the measured part of a report, for a step with `trips` round trips."""
+        # Transfers compare by their first field, `per_byte`.
         quickest = min(self._transfers, default=TimedTransfer(self.probed.up))
         other_connections = [
             connection for machine, connection in connections.items() if machine != quickest.slowest
@@ -119,11 +123,14 @@ class LinkTimer:
             entries: the number of elements in the gradient.
             bits: the gradient's width.
         """
+        # Only gradient data can time a link. Frames hold a step's metadata, and are too small.
         if not any(
             message.tag.kind != Kind.FRAME and len(message.data) > 1 for message in received
         ):
             return
         seconds = _busy_seconds(received)
+        # A member sends its frame when its backward pass ends. Any transfer before the last one has
+        # ended was hidden behind computation.
         all_ready_at = max(
             start_time, *(message.due for message in received if message.tag.kind == Kind.FRAME)
         )

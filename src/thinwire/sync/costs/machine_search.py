@@ -7,6 +7,10 @@ while all machines stay in the group. The others stand by only if the trial conf
 
 The rule is shared with local steps; see coordination/plans/slowdown.py. All
 members time the same steps, and so keep the same `MachineSearch`. It has no clock.
+
+A machine's *part* or *share* is its samples of a step, and a *whole step* is all samples. A machine
+that *stands by* is idle outside the group. membership/review.py calls `after` until `wants_trial`,
+then `after_trial_steps` until `trial_period` is set, and then reads `has_won`.
 """
 
 from __future__ import annotations
@@ -119,7 +123,9 @@ class MachineSearch:
         period = fmean(seconds[1:]) + self.alternative.overhead
         # A win needs more steps than a loss, since a few batches may be short by chance.
         may_be_chance = is_faster(period, self.period) and len(seconds) < 3 * MIN_STEPS
-        return 0.0 if may_be_chance and min(seconds) * MIN_ESTIMATED_GAIN < max(seconds) else period
+        if may_be_chance and min(seconds) * MIN_ESTIMATED_GAIN < max(seconds):
+            return 0.0
+        return period
 
     @property
     def has_won(self) -> bool:
@@ -150,6 +156,10 @@ def script_seconds(steps: Sequence[GroupStep]) -> dict[int, float]:
 
 
 def _best_alternative(steps: Sequence[GroupStep], reports: Reports, bits: float) -> Alternative:
+    """Returns the subset that promises the fastest steps at a width of `bits`.
+
+    It considers the k fastest machines for each k, and all but the one on the slowest link.
+    """
     parts = script_seconds(steps)
     rates = [parts[machine] / report.step.fraction for machine, report in reports.items()]
     speeds = dict(zip(reports, relative_speeds(rates), strict=True))
@@ -173,9 +183,10 @@ def _best_alternative(steps: Sequence[GroupStep], reports: Reports, bits: float)
 
 
 def _alone(machine: int, part: float, reports: Reports) -> Alternative:
+    """Returns the alternative of one machine, whose part of a step now takes `part` seconds."""
     report = reports[machine]
     whole = whole_steps_alone(reports, MIN_SOLO_STEPS)[machine]
-    # A trial would change the rows of a carried state, so a mere doubt must not start one.
+    # A trial would change the rows of a carried state (as of an RNN), so doubt must not start one.
     if not (report.is_whole_current or report.carries_state):
         whole = max(MIN_WHOLE_FACTOR * part, min(whole, MAX_WHOLE_FACTOR * part))
     return Alternative([machine], whole + report.shared_work, report.shared_work)

@@ -38,6 +38,7 @@ def best_routes(members: Sequence[int], relayed: Collection[tuple[int, int]]) ->
     order = sorted(members, key=lambda machine: (pairs[machine], machine))
 
     def routes_with_owners(owners: Sequence[int]) -> Routes:
+        # A relayed pair swaps two shards (1 / owners of a gradient) for each owner in it.
         through_listener = 2 * sum(pairs[owner] for owner in owners) / len(owners)
         load = gradients_on_link(len(members), len(owners)) + through_listener
         return Routes(sorted(owners), load)

@@ -1,8 +1,8 @@
-"""The wall-clock times of a group's steps, from which it chooses its width and its machines.
+"""The wall-clock times of a group's steps, from which it chooses its bits and its machines.
 
 Each machine divides a step into the time of its script, and the *overhead*: all the rest, which is
-compression and waiting. The *exchange's cost* is what a step takes beyond its slowest script. What
-the other machines wait beyond that is imbalance.
+compression and waiting. The *cost* of the exchange of gradients is what a step takes beyond its
+slowest script. What the other machines wait beyond that is imbalance.
 """
 
 from __future__ import annotations

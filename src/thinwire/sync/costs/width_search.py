@@ -1,5 +1,8 @@
 """Finds the fastest of the widths that the loss allows, by timing real steps at each.
 
+A *width* is the bits per gradient element. The *cost* of the exchange of gradients is the time that
+it adds to a step. membership/review.py passes newly timed steps to `after`, and then reads `bits`.
+
 While the exchange costs little, nothing is tried. Otherwise a *trial* takes a few steps at another
 width, which is kept only if it wins clearly. A width that has lost is tried again at doubling
 intervals, or at once if the exchange's cost changes in its favor.
@@ -124,8 +127,10 @@ class WidthSearch:
         return 0.0
 
     def _judge_trial(self) -> WidthSearch:
+        """Ends the trial, keeps the faster of the two widths, and schedules the loser's retry."""
         cost = _cost(self.steps)
         trial_cost = _cost(self.trial_steps)
+        # Fewer bits must beat even the cheaper steps (the lower quartile) of the chosen width.
         if self.trial < self.chosen:
             is_cheaper = trial_cost + self._margin < _cost(self.steps, 0.25)
         else:
@@ -152,6 +157,7 @@ class WidthSearch:
 
 
 def _cost(steps: Sequence[GroupStep], fraction: float = 0.5) -> float:
+    """Returns a quantile of the steps' costs, by default the median."""
     return quantile((step.cost for step in steps), fraction)
 
 

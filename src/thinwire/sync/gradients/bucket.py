@@ -3,6 +3,10 @@
 The *residual* is what earlier steps have not sent yet. It is the codec's only state, takes two
 bytes per parameter, and is never shared between machines. A bucket holds no gradients: kernels
 read and write them where they are.
+
+A *piece* is a whole tensor, or a part of one that is too large for a bucket. A *body* is an encoded
+bucket, and consists of *blocks* of `BLOCK` elements. In a step, the codec encodes the result of
+`read`. Once the other machines' bodies have arrived, it writes the mean inside `writing`.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ class BucketGradient(NamedTuple):
 def new_residuals(lengths: Sequence[int], device: torch.device) -> list[Tensor]:
     """Returns a flat residual of zeros for each of some tensors, in a single allocation."""
     padded = [BLOCK * blocks_of(length) for length in lengths]
+    # The allocation is in float32, and each of its elements holds two bfloat16.
     memory = host.untouched_zeros(max(BLOCK, sum(padded)) // 2, device).view(RESIDUAL_DTYPE)
     parts = torch.split(memory[: sum(padded)], padded) if lengths else ()
     return [part[:length] for part, length in zip(parts, lengths, strict=True)]
@@ -48,12 +53,12 @@ class Bucket:
     """Some pieces of tensors, with their residuals.
 
     Args:
-        pieces: in the order of a body.
+        pieces: at least one, in the order of a body. A part of a tensor is alone in its bucket.
         residuals: the flat residual of each tensor, by the index that the pieces name.
         is_unbiased: how scales are fitted; see scales.py.
 
     Attributes:
-        residuals: a view for each piece.
+        residuals: for each piece, its slice of its tensor's residual.
         entries: the number of elements of the pieces, each rounded up to whole blocks.
         device: the device of the residuals and of the bodies.
     """
@@ -66,6 +71,7 @@ class Bucket:
         self.residuals = [residuals[piece.tensor][piece.span] for piece in pieces]
         self.entries = BLOCK * sum(blocks_of(piece.shape.entries) for piece in pieces)
         self.device = self.residuals[0].device
+        # Whether the bucket holds only a part of a tensor.
         self._is_split = len(self.residuals[0]) < len(residuals[pieces[0].tensor])
 
     def read(self, gradients: Sequence[Tensor | None], factor: Factor) -> BucketGradient:
@@ -77,6 +83,7 @@ class Bucket:
             (whole,), (piece,) = gradients, self.pieces
             gradients = [None if whole is None else whole.detach().reshape(-1)[piece.span]]
         device = self.device
+        # Keep None, and any tensor that kernels can use as it is. Copy all others.
         tensors = [
             g
             if g is None
@@ -98,13 +105,14 @@ class Bucket:
         factor: Factor,
         earlier: BucketGradient | None = None,
     ) -> Iterator[BucketGradient]:
-        """Like `read`. What the block writes into the result ends up in `gradients`.
+        """Like `read`. What the `with` block writes into the result ends up in `gradients`.
 
         `earlier` is a result of `read` whose copies are still valid, and are not made again.
         """
         if earlier is None:
             readable = self.read(gradients, factor)
         else:
+            # Read only the gradients that were None in `earlier`, and reuse all others.
             copies = earlier.tensors
             unread = [
                 g if copy is None else None for g, copy in zip(gradients, copies, strict=True)

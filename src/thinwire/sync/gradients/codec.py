@@ -8,7 +8,11 @@
 A *body* is an encoded bucket, and an *owner* is the machine that sums one shard of it. A body can
 be decoded by itself. `apply` computes u a second time, so gradients must stay as they are until
 then. Since nothing changes earlier, an exchange can be abandoned, and each step can have another
-width. `kernels/reference/gradients.py` defines the rounding.
+*width* (bits per element). `kernels/reference/gradients.py` defines the rounding.
+
+A body consists of *blocks* of `BLOCK` numbers with one scale; `Sections` holds their codes and
+scales. A `Tiling` lists the groups of blocks that kernels encode together. A *low-rank tile* is
+something else: a matrix, or some of its rows. A `Stack` is several such tiles of one shape.
 
 A low-rank body is an ordinary body of `FACTOR_BITS` bits: the bucket's rounded tensors, and then
 the numbers of its low-rank tiles. So both kinds are packed and checked alike.
@@ -126,11 +130,13 @@ class DenseCodec:
     ) -> None:
         """Like `apply`, given the sums of all owners. The residuals keep both roundings' errors."""
         apply = kernels.active(self._bucket.device).apply_gradients
+        # The shards before and after this machine's. There it has sent only its own body.
         for blocks in range(own.owned.start), range(own.owned.stop, self.blocks):
             if blocks:
                 pending = _pending(self._bucket, self._part(blocks), gradient)
                 sent = None if own.body is None else own.body.part(self.bits, blocks)
                 apply(pending, sent, [total.part(self.bits, blocks)], self.bits, scaling)
+        # In its own shard, it has sent the sum, so the error is u + addends - that sum.
         if own.owned:
             pending = _pending(self._bucket, self._part(own.owned), gradient, own.addends)
             sent = total.part(self.bits, own.owned)
@@ -151,6 +157,7 @@ class LowRankCodec:
 
     def __init__(self, bucket: Bucket, budget: Budget) -> None:
         shapes = [piece.shape for piece in bucket.pieces]
+        # The pieces that are rounded element by element come first in a bucket.
         rounded = sum(map(budget.is_dense, shapes))
         self._bucket = bucket
         self._layout = BucketLayout.of(shapes, budget)
@@ -177,6 +184,7 @@ class LowRankCodec:
             bodies.append(self._encode_tiles(gradient, step, shard.stacks, tile_addends))
         if len(bodies) == 1:
             return bodies[0]
+        # A body has all codes before all scales.
         codes, scales = zip(*(sections_of(body, FACTOR_BITS) for body in bodies), strict=True)
         return torch.cat([*codes, *scales])
 
@@ -224,6 +232,7 @@ class LowRankCodec:
         stacks: Sequence[Stack],
         addends: Sequence[Sections],
     ) -> Tensor:
+        """Returns the body of the factors or table rows of u + addends, for these stacks."""
         device = self._bucket.device
         gather = kernels.active(device).gather_gradient
         first, tiling = self._window(range(stacks[0].start // BLOCK, blocks_of(stacks[-1].stop)))
@@ -266,13 +275,20 @@ class LowRankCodec:
         terms: Sequence[MatrixCopy],
         scaling: MeanScaling,
     ) -> None:
-        bodies = {id(each): Sections.of_floats(*each[:2]) for each in (*terms, sent) if each}
+        """Like `DenseCodec.apply`, for decoded matrices. If `sent` is None, no residual changes."""
+        # Keyed by identity: `sent` may be one of the terms, and the kernel then reads it once.
+        bodies = {
+            id(each): Sections.of_floats(each.numbers, each.by_block)
+            for each in (*terms, sent)
+            if each
+        }
         pending = _pending(self._bucket, self._matrices, gradient)
         apply = kernels.active(self._bucket.device).apply_gradients
         summed = [bodies[id(term)] for term in terms]
         apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
 
     def _dequantize(self, body: Sections) -> Tensor:
+        """Returns a body's numbers in float32, by applying it to a scratch gradient."""
         numbers = host.empty(8 * len(body.codes) // FACTOR_BITS, device=self._bucket.device)
         pending = PendingGradient(self._numbers(len(numbers)), [numbers], [None])
         apply = kernels.active(self._bucket.device).apply_gradients

@@ -3,9 +3,11 @@
 The equations are in sync/reducer/reduction.py. Two ranks swap their bodies. Three or more ranks
 run a reduce-scatter and then an all-gather, and each rank sends 2 (N - 1) / N bodies.
 
-Both reduction classes start to send a body in their constructor. All ranks then call their
-methods in the same order. With NCCL only the current stream waits for a collective. With Gloo
-the calling thread does.
+A *body* is an encoded bucket, and a *shard* is the range of its blocks that one rank sums.
+
+Both reduction classes start to send a body in their constructor. On all ranks, hook.py then calls
+`sum_shard` (of a `ShardReduction`), `wait` and `apply`, in that order. With NCCL only the current
+stream waits for a collective. With Gloo the calling thread does.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from thinwire.sync.gradients.codec import BucketCodec, Contributed
 class _Transfer:
     """Sends consecutive parts of a vector to the ranks of a group, and receives a part from each.
 
-    Gloo's all-gather would pass a part through N - 1 ranks in turn.
+    `sent` and `received` are the parts' lengths, by rank. This is an all-to-all, since Gloo's
+    all-gather would pass a part through N - 1 ranks in turn.
     """
 
     def __init__(
@@ -102,14 +105,14 @@ class ShardReduction:
         self._shard_bytes = [len(body) // codec.blocks * len(blocks) for blocks in self._shards]
         self._own_bytes = [self._shard_bytes[self._rank]] * len(self._shards)
         self._own = Contributed(sections_of(body, codec.bits), self._shards[self._rank], ())
-        self._sums = body[:0]
+        self._sums = body[:0]  # Empty until `wait` fills it with the sums of all shards.
         by_shard = torch.cat(self._sections(body))
         self._transfer = _Transfer(by_shard, self._shard_bytes, self._own_bytes, group)
 
     def sum_shard(self, gradient: BucketGradient, step: int) -> None:
         """Ends the reduce-scatter, and begins the all-gather."""
         received = self._transfer.wait()
-        total = self._sums
+        total = self._sums  # A rank without a shard sends this empty tensor.
         if self._own.owned:
             remote = (body for rank, body in enumerate(received) if rank != self._rank)
             addends = [sections_of(body, self._codec.bits) for body in remote]

@@ -101,7 +101,7 @@ class _RankInfo(NamedTuple):
         steps, tensors: the number of steps and of residuals in the rank's loaded state.
         protocol: the rank's `PROTOCOL`.
         machine: the rank's `machine_id`.
-        token: a random number, to name new process groups.
+        token: a random number; that of rank 0 names new process groups.
     """
 
     width: int
@@ -159,17 +159,18 @@ class GradientHookState:
         ignored = ignored_by_ddp(model)
         trained = (name for name, param in self._params.items() if param.requires_grad)
         self._reduced = [name for name in trained if name not in ignored]
+        # Only the low-rank widths, of 1 bit or less, use the budget.
         self._budget = Budget.of([self._shapes[name] for name in self._reduced], min(1, self._bits))
         self._steps = 0
         self._spikes = SpikeGuard()
         # These three attributes are set in the first step.
-        self._takes_turns = False
+        self._takes_turns = False  # Whether each collective must end before the next begins.
         self._groups = RankGroups(None, None)
         self._side = SideStream(host.CPU)
         # The state of the current step.
         self._sent: list[_SentBucket] = []
         self._stages: list[Iterator[None]] = []
-        self._owner_loads: dict[int, int] = {}
+        self._owner_loads: dict[int, int] = {}  # By rank: the blocks that it sums at low rank.
         self._loss_scale: Tensor | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -193,6 +194,10 @@ class GradientHookState:
 
     @never_compiled
     def _send(self, ddp_bucket: GradBucket) -> Future[Tensor]:
+        """Starts to reduce a bucket. DDP calls this for each bucket of a step, in index order.
+
+        The call for the last bucket completes the futures of all buckets.
+        """
         buffer = ddp_bucket.buffer()
         if ddp_bucket.index() == 0:
             self._begin_step(buffer.device)
@@ -230,11 +235,13 @@ class GradientHookState:
 
     def _advance_buckets(self) -> None:
         """Runs the next stage of each bucket. The newest goes first, since it need not wait."""
+        # A generator that has ended returns the default, which is the generator itself.
         ended = [stages for stages in reversed(self._stages) if next(stages, stages) is stages]
         self._stages = [stages for stages in self._stages if stages not in ended]
 
     def _run_stages(self, sent: _SentBucket) -> Iterator[None]:
         """Sends a bucket, and yields wherever its next stage would wait for other ranks."""
+        # `local` is None if this rank sums with no neighbour, and `senders` if it does not send.
         local, senders = self._groups
         if self._loss_scale is not None:
             sent.factor = self._loss_scale.reciprocal()
@@ -272,12 +279,15 @@ class GradientHookState:
         """Completes all buckets, and writes their means into DDP's buffers."""
         while self._stages:
             self._advance_buckets()
-        marks = [mark for sent in self._sent for each in sent.reductions for mark in each.wait()]
+        overflow_flags = [
+            flag for sent in self._sent for each in sent.reductions for flag in each.wait()
+        ]
         unused = self._find_unused()
-        if marks:
-            overflows = torch.stack(marks).any()
+        if overflow_flags:  # Empty on a rank that does not send.
+            overflows = torch.stack(overflow_flags).any()
             scale = self._loss_scale
             scale = overflows.new_ones(1, dtype=torch.float32) if scale is None else scale
+            # A scale of NaN makes all gradients NaN, without the host waiting for `overflows`.
             scale = scale.masked_fill(overflows, math.nan)
             scaling = MeanScaling(1 / dist.get_world_size(self._group), scale)
             parts = (part for sent in self._sent for part in sent.parts)
@@ -304,6 +314,7 @@ class GradientHookState:
     def _apply(
         self, sent: _SentBucket, scaling: MeanScaling, overflows: Tensor, is_unused: Tensor | None
     ) -> None:
+        """Writes a bucket's mean. A tensor that is unused, or any after an overflow, is skipped."""
         for part, reduction in zip(sent.parts, sent.reductions, strict=True):
             if is_unused is None:
                 skip = overflows.repeat(len(part.tensors))
@@ -369,7 +380,7 @@ class GradientHookState:
         """Groups the ranks by machine. Raises on all ranks if their bits or states differ."""
         group = self._group or dist.group.WORLD
         assert group is not None
-        token = int.from_bytes(os.urandom(7), "little")
+        token = int.from_bytes(os.urandom(7), "little")  # 7 bytes fit into an int64.
         local_info = _RankInfo(
             WIDTHS.index(self._bits), self._steps, len(self._residuals), PROTOCOL, machine_id(),
             token,
@@ -382,7 +393,9 @@ class GradientHookState:
         self._groups = rank_groups(group, [info.machine for info in ranks], ranks[0].token)
         # Two NCCL groups that run at once can deadlock. Waiting for one does not block the host.
         is_nccl = device.type == "cuda" and "nccl" in dist.get_backend(group)
-        self._takes_turns = is_nccl and None not in self._groups
+        self._takes_turns = (
+            is_nccl and self._groups.local is not None and self._groups.senders is not None
+        )
         self._side = SideStream(device)
         if self._groups.local is not None and any(info.tensors for info in ranks):
             self._add_up_residuals(self._groups.local, device)

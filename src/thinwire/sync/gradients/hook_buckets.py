@@ -1,5 +1,8 @@
 """What the DDP hook prepares once for each of DDP's buckets: codecs, and the owners of shards.
 
+A *body* is an encoded bucket, and a *tile* is a part of it that is encoded by itself. With three or
+more ranks, each *owns* (sums) a range of tiles, its *shard*. A *width* is the bits per element.
+
 DDP builds other buckets after its first step, and so also after a run has been resumed. At dense
 widths, the owner of a tile does not depend on its bucket. So such a run continues bit for bit.
 """
@@ -65,7 +68,7 @@ class SenderBucket:
     ) -> BucketReduction:
         """Encodes a gradient, and starts its reduction. See `assign_shards` for `loads`."""
         if bits not in self._codecs:
-            self._codecs = {bits: self._new_codec(bits)}
+            self._codecs = {bits: self._new_codec(bits)}  # Only the latest codec is kept.
         codec = self._codecs[bits]
         body = codec.encode(gradient, step)
         if self._senders.size() < MIN_OWNERS:
@@ -79,10 +82,14 @@ class SenderBucket:
         return DenseCodec(self.bucket, self._tiling, int(bits))
 
     def _sort_by_owner(self, first_owners: Tensor) -> None:
-        """Gives the tiles of each piece to the ranks in turn, and orders them by their rank."""
+        """Gives the tiles of each piece to the ranks in turn, and orders them by their rank.
+
+        `first_owners` has, for each piece, the rank that gets its first tile, modulo N.
+        """
         N = self._senders.size()
         table = self._tiling.table
         pieces = table[:, TENSOR].contiguous()
+        # The index of each tile within its piece. The table has a row per tile, sorted by piece.
         places = torch.arange(len(table), device=host.CPU) - torch.searchsorted(pieces, pieces)
         owners = (first_owners[pieces] + places) % N
         counts = host.ints([0] * N).index_add_(0, owners, table[:, BLOCKS]).tolist()

@@ -5,7 +5,7 @@
     a large embedding table                     sends the rows that have changed most
 
 A *width* is a number of bits per element, and a *body* is an encoded bucket. A low-rank *tile* is a
-matrix, or some of its rows.
+matrix, or some of its rows. A body stores its numbers in *blocks* of `BLOCK`, each with one scale.
 
 All machines derive the same layout, so a body carries no description of itself. In a bucket the
 rounded tensors come first, and equal tiles follow each other. So in a copy of the bucket's
@@ -129,6 +129,7 @@ class Budget(NamedTuple):
         total = sum(shape.entries for shape in shapes)
         dense = sum(shape.entries for shape in shapes if not shape.is_matrix)
         max_dense = 0
+        # Round matrices, too, from the smallest size up, while `DENSE_SHARE` of the bits suffices.
         counts = Counter(shape.entries for shape in shapes if shape.is_matrix)
         for entries, count in sorted(counts.items()):
             if NUMBER_BITS * (dense + count * entries) > DENSE_SHARE * bits * total:
@@ -145,6 +146,7 @@ class Budget(NamedTuple):
 
     def kept(self, tile: TensorShape) -> int:
         """Returns the rank of a tile's factors, or the number of rows that a table sends."""
+        # How many numbers the tile may send. Each rank of its factors takes rows + columns of them.
         numbers = self.bits * tile.entries / NUMBER_BITS
         if tile.is_table:
             # Each row also costs one number as its mark, so very short rows exceed the width.
@@ -176,8 +178,10 @@ class Stack(NamedTuple):
     @property
     def tile_numbers(self) -> int:
         """How many numbers each tile sends."""
-        rows, columns, is_table, _ = self.shape
-        if is_table:  # The marks have blocks of their own, or a large row would round them to 0.
+        rows, columns = self.shape.rows, self.shape.columns
+        if self.shape.is_table:
+            # A mark for each row says whether it is sent. The marks have blocks of their own, or a
+            # large row would round them to 0.
             return BLOCK * blocks_of(rows) + self.kept * columns
         return self.kept * (rows + columns)
 
@@ -230,7 +234,7 @@ class BucketLayout(NamedTuple):
             yield from range(first + stack.tile_blocks, first + stack.blocks + 1, stack.tile_blocks)
 
     def shard(self, blocks: range) -> BucketLayout:
-        """Returns the layout of the part of a body that divides no tile."""
+        """Returns the layout of some blocks of a body. `blocks` must not divide a tile."""
         stacks = []
         for first, stack in self._with_first_blocks():
             begin = max(0, blocks.start - first) // stack.tile_blocks
@@ -254,7 +258,7 @@ def _add_matrix(stacks: list[Stack], start: int, shape: TensorShape, budget: Bud
         tile = shape._replace(rows=min(tile_rows, shape.rows - row))
         offset = start + row * shape.columns
         last = stacks[-1] if stacks and stacks[-1].shape == tile else None
-        if last is not None and last.tiles == 1:
+        if last is not None and last.tiles == 1:  # The second tile sets the stack's stride.
             stacks[-1] = last._replace(tiles=2, stride=offset - last.start)
         elif last is not None and offset == last.start + last.tiles * last.stride:
             stacks[-1] = last._replace(tiles=last.tiles + 1)

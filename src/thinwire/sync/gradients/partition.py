@@ -1,4 +1,8 @@
-"""Divides a gradient into buckets, as DDP does, and each bucket into shards for the link."""
+"""Divides a gradient into buckets, as DDP does, and each bucket into shards for the link.
+
+A *body* is an encoded bucket, measured in *blocks* of 128 elements. A *shard* is a range of its
+blocks, which one machine, the shard's *owner*, sums for all.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ def partition(
 ) -> list[tuple[range, list[Piece]]]:
     """Returns the indices of each bucket's tensors, and its pieces in the order of its body.
 
+    `least` and `most` bound a bucket's elements. A larger tensor gets one bucket for each piece.
     An empty tensor has no piece, and tensors that are all empty have no bucket.
     """
     buckets = []
@@ -72,6 +77,7 @@ def split_into_buckets(
     buckets = []
     first = bucket_size = 0
     for index, size in enumerate(sizes):
+        # A small remainder joins the last bucket, instead of getting its own.
         is_full = bucket_size >= target_size and remaining >= target_size / 2
         if bucket_size and size and (is_full or bucket_size + size > most):
             buckets.append(range(first, index))
@@ -89,6 +95,7 @@ def pieces_of(tensor: int, shape: TensorShape, most: int = MAX_BUCKET) -> list[P
         >>> [piece.shape.rows for piece in pieces_of(0, TensorShape(10, 64), most=300)]
         [2, 4, 4]
     """
+    # Pieces consist of whole units. `-(-a // b)` divides and rounds up.
     unit = shape.alignment
     units = -(-shape.entries // unit)
     count = min(units, -(-unit * units // most))
@@ -125,7 +132,7 @@ def assign_shards(cuts: Sequence[int], loads: dict[int, int]) -> dict[int, range
         waiting = owners[index:]
         even_load = (sum(map(loads.__getitem__, waiting)) + cuts[-1] - start) / len(waiting)
         target = start + even_load - loads[owner]
-        # The owner with the least load takes a tile even if that exceeds an even load.
+        # Stop at the cut nearest to `target`, but no earlier than at the first cut after `start`.
         first = bisect_right(cuts, start)
         above = bisect_left(cuts, target, first, len(cuts) - 1)
         below = max(first, above - 1)

@@ -1,7 +1,8 @@
 """Finds out before the first step whether a device can run the codec at every width.
 
-A run may turn to a low-rank width hours later, when its link slows down. That takes operations
-which no dense width uses, and which `kernels` has therefore not tested.
+A *width* is the bits per gradient element. A run may turn to a low-rank width, at which matrices
+are sent as factors, hours later, when its link slows down. That takes operations which no dense
+width uses, and which `kernels` has therefore not tested.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ def low_rank_failure(device: torch.device) -> str:
 
 
 def _encode(device: torch.device) -> Tensor:
+    """Returns an encoded test gradient. It runs `encode_sum` as well, to test its operations."""
     codec, gradient = _new_codec(device)
     body = codec.encode(gradient, step=0)
     return codec.encode_sum(gradient, 0, range(codec.blocks), [sections_of(body, codec.bits)])

@@ -1,5 +1,7 @@
 """Chooses from the optimizer how a block's scale is fitted to its codes, at 4 bits or fewer.
 
+A block of 128 elements is sent as integer codes and one scale. The residual keeps the error.
+
 A least-squares scale shrinks a gradient, and the residual delivers the rest a step later. That acts
 like a second momentum, and lowers the largest rate at which SGD is stable. An unbiased scale has no
 such lag, but adds variance. Adam divides by that variance, and so would take smaller steps.
@@ -23,5 +25,6 @@ def needs_unbiased_scale(optimizers: Iterable[Optimizer | None]) -> bool:
         >>> [needs_unbiased_scale([kind([torch.zeros(1)], lr=1)]) for kind in kinds]
         [True, False]
     """
+    # An unknown optimizer (None) counts as one group without `betas`.
     groups = [group for each in optimizers for group in (each.param_groups if each else [{}])]
     return not (groups and all("betas" in group for group in groups))

@@ -1,4 +1,4 @@
-"""Keeps the rounding error of one huge gradient from returning in later steps.
+"""Keeps the rounding error of one huge gradient from returning in later steps, via the residual.
 
 A script clips such a gradient, skips its step, or discards it, as after an adversarial attack. None
 of that reaches the residual, which would then outweigh the gradients of many ordinary steps. So
@@ -48,6 +48,7 @@ class SpikeGuard:
         # A size of 0, or that of an overflow, gives no scale to follow.
         sizes = torch.stack([local_size, _sampled_norm(gradient)]).nan_to_num(0.0, 0.0)
         usual = sizes if self._usual is None else self._usual.where(self._usual > 0, sizes)
+        # One ratio for the local gradient, and one for the mean. A spike makes it small.
         ratios = (usual / sizes).nan_to_num(1.0, 1.0)
         self._usual = usual / ratios.clamp(1 / MAX_RISE, MAX_FALL)
         ratio = ratios.min()

@@ -1,5 +1,9 @@
 """Compresses a stack of tiles: matrices become two factors, and tables their changed rows.
 
+A *tile* is a matrix or some of its rows, and a `Stack` is several tiles of one shape. A *table* is
+an embedding. u is the gradient plus the residual, a *body* is an encoded bucket, and a *block* is
+`BLOCK` consecutive elements. `LowRankCodec` is the caller, and rounds the numbers for the link.
+
 Both classes write the numbers that a tile sends, and turn such numbers into matrices again. Only
 `write` must give the same bits on every processor. Nothing here waits for a device.
 """
@@ -51,7 +55,7 @@ class MatrixCopy(NamedTuple):
 
     def view(self, stack: Stack) -> Tensor:
         """Returns a stack's tiles as (tiles, rows, columns)."""
-        rows, columns = stack.shape[:2]
+        rows, columns = stack.shape.rows, stack.shape.columns
         offset = int(self.numbers.storage_offset()) + stack.start - self.start
         strides = stack.stride, columns, 1
         return self.numbers.as_strided((stack.tiles, rows, columns), strides, offset)
@@ -60,6 +64,7 @@ class MatrixCopy(NamedTuple):
         """Copies a stack from another decoded body, and writes all its blocks."""
         self.view(stack).copy_(source.view(stack))
         if stack.shape.is_table:
+            # The blocks that `source` has not written hold garbage, and stand for zeros.
             marks = source.blocks_of_tables(stack)
             offset = int(self.numbers.storage_offset()) + stack.start - self.start
             blocks = self.numbers.as_strided(
@@ -106,7 +111,8 @@ class FactoredTiles:
 
         shape = self._stack.kept, self._stack.shape.columns
         Q = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
-        for _ in range(POWER_ITERATIONS + (self._stack.kept <= MAX_CHEAP_RANK)):
+        extra_iterations = 1 if self._stack.kept <= MAX_CHEAP_RANK else 0
+        for _ in range(POWER_ITERATIONS + extra_iterations):
             P = _orthonormal(times(Q / column_scales, matrices.mT).div_(row_scales))
             Q = times(P / row_scales, matrices).div_(column_scales)
             Q_sizes = _largest(Q)
@@ -156,6 +162,7 @@ class TableRows:
         indices = norms.topk(self._stack.kept, sorted=False).indices.sort().values
         marks.scatter_(1, indices, 1.0)
         torch.gather(tables, 1, indices[:, :, None].expand_as(rows), out=rows)
+        # A row's norm is its root mean square times sqrt(columns).
         least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self._stack.shape.columns**0.5)
         rows.masked_fill_((norms.gather(1, indices) < least)[:, :, None], 0.0)
 
@@ -170,6 +177,7 @@ class TableRows:
         stack = self._stack
         indices, rows = self._decode(numbers)
         marks = u.blocks_of_tables(stack).zero_()
+        # The blocks that each sent row may touch: one more than it fills, as it may be unaligned.
         steps = torch.arange(blocks_of(stack.shape.columns) + 1, device=indices.device)
         firsts = indices[:, :, None] * stack.shape.columns // BLOCK
         blocks = (firsts + steps).flatten(1).clamp_(max=marks.shape[1] - 1)
@@ -182,6 +190,7 @@ class TableRows:
     def _decode(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the indices of the sent rows, and those rows."""
         marks, rows = self._marks_and_rows(numbers)
+        # A stable sort puts the marked rows first, in order. Unlike `nonzero`, it needs no sync.
         return marks.eq(0).byte().argsort(stable=True)[:, : self._stack.kept], rows
 
     def _typical_peak(self, u: MatrixCopy) -> Tensor:

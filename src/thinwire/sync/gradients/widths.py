@@ -1,4 +1,7 @@
-"""Gradient widths: the number of bits that each gradient element may take on the link."""
+"""Gradient widths: the number of bits that each gradient element may take on the link.
+
+A *body* is an encoded bucket of gradients. It has a code for each value, and a scale for every 128.
+"""
 
 from __future__ import annotations
 
