@@ -95,7 +95,9 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     axes = figure.subplots()
     axes.plot([LOWEST, HIGHEST], [LOWEST, HIGHEST], color="0.6", linewidth=1, label="equal")
     fixed = [row for row in rows if row["bits"] not in (EXACT, GUARDED) and "estimated" in row]
-    for bits, marker in zip(sorted({row["bits"] for row in fixed})[::-1], cycle("os^vD"), strict=False):
+    for bits, marker in zip(
+        sorted({row["bits"] for row in fixed})[::-1], cycle("os^vD"), strict=False
+    ):
         costs = [(row["estimated"], _ratio(row, rows) - 1) for row in find(fixed, bits=bits)]
         points = [[min(HIGHEST, max(LOWEST, cost)) for cost in pair] for pair in costs]
         axes.scatter(*zip(*points, strict=True), marker=marker, alpha=0.8, label=format_width(bits))

@@ -59,7 +59,7 @@ NANOGPT_ON_CPU = {
 def launcher_of(host: int, batch: str) -> list[str]:
     """Returns what the README puts before a machine's script."""
     readme = (stored.ROOT / "README.md").read_text(encoding="utf-8")
-    options = re.findall(r"thinwire (run .*?)python train.py +#", readme)[host].split()
+    options = re.findall(r"thinwire (run (?!--hosts).*?)python train.py +#", readme)[host].split()
     numbers = ["--machine", f"{host}/2"] if batch == "keep" else []
     return [sys.executable, "-m", "thinwire.cli", *options, *numbers]
 

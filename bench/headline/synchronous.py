@@ -43,7 +43,7 @@ def measure_one(method: str, script: list[str], job: str) -> stored.Row:
     if method == FAST_DDP:
         return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
     if method == SLOW_LINK:
-        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0, ["--sync", "gradients"])
+        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0)
     return measure(THINWIRE, script, None, "split", *LINKS[method])
 
 

@@ -78,6 +78,7 @@ def plain(me, sizes, workers=0, speeds=None):
     model, optimizer = made()
     context = "fork" if workers else None
     loader = shuffled(15, num_workers=workers, multiprocessing_context=context)
+    loader.in_order = not is_joined  # Machines must get their batches in order all the same.
     found = {"length": len(loader), "seen": [], "scored": []}
     for _ in range(2):
         found["seen"] += epoch(model, optimizer, loader)

@@ -72,6 +72,15 @@ def test_a_command_keeps_its_words_and_variables_but_not_its_environment(monkeyp
     assert workspace.paths == ["data", "out/x", "../b.csv"]
 
 
+def test_a_setting_whose_name_merely_contains_a_secret_word_is_sent(monkeypatch) -> None:
+    settings = {"NUM_PASSES": "2", "EVAL_DURING_TRAINING": "1"}
+    variables = settings | {"PGPASSWORD": "x", "MONGO_URI": "x", "DB_URIS": "x"}
+    write({"a.py": ", ".join(f"os.getenv('{name}')" for name in variables)})
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert find_workspace([sys.executable, "a.py"], []).variables == settings
+
+
 def test_only_changes_are_sent_and_nothing_is_deleted() -> None:
     write({"a.py": "1", "deep/er/b.py": "2", "deep/er/c.py": "3", "out/kept": ""})
     mirror = update()

@@ -149,6 +149,11 @@ PATCHES = {
             "script.join_mode.split.figures:install script.join_mode.split.figures:remove",
         ),
         Patch(
+            "a loader's `in_order`",
+            "gives all machines their batches in one order",
+            "script.join_mode.data.sweeps:__init__",
+        ),
+        Patch(
             "the state of a learning rate scheduler",
             "takes back its step after a dropped batch",
             "script.join_mode.synchronous.schedules:restore_if_beyond",

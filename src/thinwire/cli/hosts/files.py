@@ -36,7 +36,10 @@ _OUTPUT = re.compile(
     re.IGNORECASE,
 )
 """Matches an option, or a folder without one, that names a place to which the script writes."""
-_SECRET = re.compile(r"TOKEN(?!S|IZ)|KEY|AUTH|CRED|PASS|SECRET|WEBHOOK|DSN|URI", re.IGNORECASE)
+_SECRET = re.compile(
+    r"TOKEN(?!S|IZ)|KEY|AUTH|CRED|PASS(?!ES)|SECRET|WEBHOOK|DSN|URI(?![A-RT-Z])", re.IGNORECASE
+)
+"""Matches the name of a variable that may hold a secret, but not NUM_PASSES or EVAL_DURING_RUN."""
 Rules = Sequence[tuple[Path, GitIgnoreSpec]]
 """The patterns of each .gitignore file that applies, with its folder, from the outermost on."""
 

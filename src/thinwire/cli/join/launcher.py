@@ -311,7 +311,7 @@ class Launcher:
         first_heartbeat = Heartbeat(
             error=last.error,
             # This machine has had no share of the steps since its last start ended.
-            shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
+            shares=[*last.shares, [last.step_of_run, 0.0]][-RECENT:] if last.share else last.shares,
             run=seed,
             start=start,
             incarnation=admission.incarnation,

@@ -466,7 +466,9 @@ class FolderChannel(Channel):
 
     def status(self) -> Status | None:
         with suppress(OSError, ValueError, TypeError):
-            return Status(**json.loads((self.folder / "status").read_bytes()))
+            # The rest of an earlier and longer status may follow, since `report` never truncates.
+            fields, _ = json.JSONDecoder().raw_decode((self.folder / "status").read_text("utf-8"))
+            return Status(**fields)
         return None
 
 

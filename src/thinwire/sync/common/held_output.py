@@ -9,7 +9,8 @@ would be false. It must still find the files that it has written, since it may r
     printed lines              begin with `PREFIX`
     TensorBoard, W&B, MLflow   receive nothing
 
-Only the main thread is affected, and neither hidden files nor caches are.
+Only the main thread is affected, and neither hidden files nor caches are. A file that is opened
+with "r+" is left alone, since `numpy.memmap` opens a dataset that way.
 """
 
 from __future__ import annotations

@@ -107,7 +107,8 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
     predecessors = [path for path in earlier_states if path != name]
     kept_states = {name, *predecessors[-1:]}
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
-    older_names = (path for path in names if position_of(path) <= position_of(name))
+    own_names = filter(_INDEX_NAME.match, names)  # A file manager may have added a file.
+    older_names = (path for path in own_names if position_of(path) <= position_of(name))
     yield Remove(
         tuple(f"{STATES}/{n}" for n in older_names if n.partition("-")[0] not in kept_states)
     )

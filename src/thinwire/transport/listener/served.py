@@ -121,6 +121,7 @@ class ServedFolder:
             raise ConfigError("an object needs a name")
         elif request.kind == Kind.REMOVE and is_volatile(name):
             for removed in self._volatile.remove(name):
+                client.ephemeral.discard(removed)
                 self._report(removed)
             client.outbox.send(yes)
         elif request.kind == Kind.REMOVE:

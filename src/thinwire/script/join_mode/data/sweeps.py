@@ -104,7 +104,8 @@ class LoaderSweep(Iterator[Any]):
         clones = self.role.is_stream and loader.batch_size is None and not loader.num_workers
         self._reader = SourceReader(source, clones)
         self._drop_last = drops_last(loader)
-        self._is_in_order = loader.num_workers < 2 or getattr(loader, "in_order", True)
+        # Machines identify a batch by its position, so all must get their batches in one order.
+        loader.in_order = True
         self._is_stateful = hasattr(loader, "state_dict")
         has_own_rng = getattr(sampler_chain(loader)[-1], "generator", None) is not None
         if data.wants_split and self._is_stateful and has_own_rng:
@@ -532,12 +533,6 @@ class LoaderSweep(Iterator[Any]):
             data.splitter.announce(self.cut)
         if self._cutter is not None:
             self._cutter.confirm()
-        if self.is_sharded and role.is_stream and not self._is_in_order:
-            data.roles.warn(
-                role,
-                "has in_order=False, so each machine gets its batches in another order. Some are "
-                "then left out, and others train twice. Set in_order=True",
-            )
         # An unsharded stream cannot be rotated, so it may be identical on all machines.
         data.compares_batches = role.is_stream and not self.is_sharded
 

@@ -341,7 +341,7 @@ class StepCounter:
         """Returns how many steps this machine's command takes alone for each step of the run."""
         data = self._data
         is_fixed = not data.sharded_loaders or (data.has_trainer and not data.counts_epochs)
-        if data.splits_steps or is_fixed or not self.speed:
+        if data.splits_steps or is_fixed or not (self.speed and data.fractions[data.machine]):
             return 1.0
         return float(self.speed) / data.fractions[data.machine]
 

@@ -30,7 +30,7 @@ class BatchCutter:
     """Cuts the batches of one sweep. Workers prefetch, so a batch is cut long before it arrives.
 
     For each batch, `LoaderSweep` calls `own_indices` (`selection` for an `IterableDataset`) before
-    it is loaded, and `arrives` afterwards. Batches are assumed to arrive in the order of the cuts.
+    it is loaded, and `arrives` afterwards. Batches arrive in the order in which they were cut.
 
     Args:
         splitter: the step splitter of this process.
