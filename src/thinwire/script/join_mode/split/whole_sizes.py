@@ -1,7 +1,7 @@
 """Finds out whether a script divides anything by the size of its dataset or of a whole batch.
 
-A sum over this machine's samples is too small for such a divisor. The script's source only yields
-the divisions. The present values of their variables show what they divide by.
+A sum over this machine's samples is too small for such a divisor, so figures.py then warns. This
+module finds the divisions in the script's source, and looks up their divisors in its variables.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def may_divide_by(sizes: WholeSizes) -> bool:
     """Returns False only if no file of the script's running functions divides by a whole size."""
     frames = [f for f in frames_outside(TRAINERS) if package_of(f) not in sys.stdlib_module_names]
     sources = ["".join(linecache.getlines(frame.f_code.co_filename)) for frame in frames]
-    has_source_of_loop = any(sources[:1])
+    has_source_of_loop = any(sources[:1])  # The innermost frame reads the loader.
     if not (all(sizes) and has_source_of_loop):
         return True
     return any(
@@ -67,12 +67,18 @@ class _Divisions:
 
     def has_whole_divisor(self) -> bool:
         """Returns whether anything but a whole size is divided by a whole size."""
+        # `len(dataset) / batch_size` is a number of steps, and no metric.
         return any(
             self._has_whole_size(divisor) and not self._is_whole_size(dividend)
             for dividend, divisor in self._quotients
         )
 
     def _has_whole_size(self, expression: ast.expr, seen: tuple[str, ...] = ()) -> bool:
+        """Returns whether any part of an expression is a whole size.
+
+        A running sum or a variable without a value stands for all that the file assigns to it, as
+        with `n = len(dataset)` after the loop. `seen` holds the variables that led here.
+        """
         """Returns whether an expression has a whole size, also through the assignments to it."""
         for node in ast.walk(expression):
             if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript | ast.Constant):
@@ -96,7 +102,7 @@ class _Divisions:
             value = evaluate(node, self._variables)
             if isinstance(value, int | float):
                 return value in self._sizes
-            # Not a loader, since a query of its length is an event for the loader's watcher.
+            # Not a loader, since thinwire treats a call of its `len` as the script's.
             if isinstance(value, Sampler) or hasattr(type(value), "__getitem__"):
                 return len(value) == self._sizes.dataset
         return False
