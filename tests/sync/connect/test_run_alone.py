@@ -1,9 +1,11 @@
 """Alone, a loop with `connect` is the plain loop, and its mistakes are named."""
 
+import multiprocessing
 import random
 import re
 import socket
 import time
+from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -300,6 +302,14 @@ def test_the_compiler_does_not_trace_an_exchange(monkeypatch) -> None:
 
 @pytest.mark.slow
 def test_the_compiler_traces_none_of_a_runs_loops(tmp_path) -> None:
+    # The compiler's stance and caches belong to the process, and other tests change them.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        files = process.submit(files_traced_in_loops, tmp_path / "run").result()
+    assert files
+    assert [file for file in files if Path(tw.__file__).parent in Path(file).parents] == []
+
+
+def files_traced_in_loops(folder):
     model, optimizer = training()
     traced_files = set()
 
@@ -330,8 +340,7 @@ def test_the_compiler_traces_none_of_a_runs_loops(tmp_path) -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    with tw.connect(model, optimizer, listen=address, folder=tmp_path / "run") as run:
+    with tw.connect(model, optimizer, listen=address, folder=folder) as run:
         train(torch.randn(3, 4, 4))
     assert run.step == 5
-    assert traced_files
-    assert [file for file in traced_files if Path(tw.__file__).parent in Path(file).parents] == []
+    return traced_files
