@@ -19,6 +19,7 @@ from thinwire.base.log import LOG
 from thinwire.base.streams import empty_cache, has_streams, memory_of
 from thinwire.base.units import format_size
 from thinwire.local_steps.worker.devices import GpuBudget, bytes_on_cards
+from thinwire.sync.gradients.layout import TensorShape
 from thinwire.sync.gradients.partition import MAX_BUCKET, split_into_buckets
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.scales import needs_unbiased_scale
@@ -38,9 +39,11 @@ def compile_kernels(params: Sequence[Tensor], outer_on: object) -> None:
         codec_device(common_device(params[:1]))
 
 
-def needed_bytes(sizes: Sequence[int]) -> int:
-    """Returns the most memory that a `GradientMean` takes, for tensors of these sizes."""
-    buckets = (sum(sizes[index] for index in bucket) for bucket in split_into_buckets(sizes))
+def needed_bytes(params: Sequence[Tensor]) -> int:
+    """Returns the most memory that a `GradientMean` of these tensors takes."""
+    shapes = [TensorShape.of(p.shape) for p in params]
+    sizes = [shape.entries for shape in shapes]
+    buckets = (sum(sizes[index] for index in bucket) for bucket in split_into_buckets(shapes))
     return int(BYTES_PER_PARAMETER * sum(sizes)) + SCRATCH_BYTES * min(MAX_BUCKET, max(buckets))
 
 
@@ -90,7 +93,7 @@ class MeanPlacement:
         )
         if outer_on == "cpu" or not has_streams(params[0].device):
             return make_mean(on_host=outer_on == "cpu")
-        needed = needed_bytes([p.numel() for p in params])
+        needed = needed_bytes(params)
         has_fitted = needed <= self._granted_bytes.pop(number, 0)
         free = self._free_bytes(params, has_stepped)
         if outer_on == "model" or has_fitted or needed <= free:

@@ -45,7 +45,7 @@ def partition(
     An empty tensor has no piece, and tensors that are all empty have no bucket.
     """
     buckets = []
-    for tensors in split_into_buckets([shape.entries for shape in shapes], least, most):
+    for tensors in split_into_buckets(shapes, least, most):
         filled = [index for index in body_order(shapes, tensors) if shapes[index].entries]
         if len(filled) == 1:
             buckets += [
@@ -60,32 +60,37 @@ def partition(
 
 
 def split_into_buckets(
-    sizes: Sequence[int], least: int = MIN_BUCKET, most: int = MAX_BUCKET
+    shapes: Sequence[TensorShape], least: int = MIN_BUCKET, most: int = MAX_BUCKET
 ) -> list[range]:
-    """Returns the indices of each bucket's tensors, given the number of elements of each tensor.
+    """Returns the indices of each bucket's tensors.
 
     A tensor with more than `most` elements gets a bucket of its own, which `pieces_of` divides.
 
     Example:
-        >>> split_into_buckets([900, 10, 50, 50, 100, 30], least=100)
-        [range(0, 1), range(1, 6)]
-        >>> split_into_buckets([10, 900, 50, 50, 100, 30], least=100, most=150)
-        [range(0, 1), range(1, 2), range(2, 4), range(4, 6)]
+        >>> weight, bias = TensorShape(10, 10), TensorShape(1, 10)
+        >>> split_into_buckets([weight, bias, weight, bias, bias], least=100)
+        [range(0, 2), range(2, 5)]
+        >>> split_into_buckets([bias, TensorShape(30, 30), weight, bias], least=100, most=150)
+        [range(0, 1), range(1, 2), range(2, 4)]
     """
-    remaining = sum(sizes)
+    remaining = sum(shape.entries for shape in shapes)
     target_size = max(least, remaining / MAX_BUCKETS)
     buckets = []
     first = bucket_size = 0
-    for index, size in enumerate(sizes):
+    for index, shape in enumerate(shapes):
+        size = shape.entries
+        # A bias gets its gradient together with the weight before it. In the next bucket, it
+        # would hold that bucket back for the backward pass of a whole layer.
+        is_bias = min(shape.rows, shape.columns) == 1 and size < least
         # A small remainder joins the last bucket, instead of getting its own.
         is_full = bucket_size >= target_size and remaining >= target_size / 2
-        if bucket_size and size and (is_full or bucket_size + size > most):
+        if bucket_size and size and ((is_full and not is_bias) or bucket_size + size > most):
             buckets.append(range(first, index))
             first = index
             bucket_size = 0
         bucket_size += size
         remaining -= size
-    return [*buckets, range(first, len(sizes))]
+    return [*buckets, range(first, len(shapes))]
 
 
 def pieces_of(tensor: int, shape: TensorShape, most: int = MAX_BUCKET) -> list[Piece]:

@@ -34,7 +34,7 @@ def wait_for_device(device: torch.device) -> None:
 
 def memory_needs(params: Sequence[Tensor]) -> tuple[int, int]:
     """Returns the bytes that synchronous steps add on these weights' device, and the free bytes."""
-    needed = needed_bytes([p.numel() for p in params])
+    needed = needed_bytes(params)
     if not has_streams(params[0].device):
         return needed, psutil.virtual_memory().available
     budget = GpuBudget(params[:1])
