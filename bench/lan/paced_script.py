@@ -71,7 +71,7 @@ class PacedModel(nn.ModuleList):
         super().__init__(Layer(round(step.tensors / LAYERS)) for _ in range(LAYERS))
         self.step = step
         self.compute: Callable[[float], None] = time.sleep
-        self.config = SimpleNamespace(_name_or_path="paced")
+        self.config = SimpleNamespace(name_or_path="paced")
 
     def forward(self, x: Tensor) -> Tensor:
         seconds, _, passes, fixed, *_ = self.step
