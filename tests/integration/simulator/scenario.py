@@ -123,6 +123,7 @@ class Scenario:
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
         min_bits: as `--min-bits`; 0 without that option.
         tolerated_bits: fewer bits harm the job. A job that needs more than 1 bears no local steps.
+        warm_up_seconds: by which a first step overstates the time of the others.
         may_drop: whether a run with local steps has chosen them itself, and so may drop machines.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
@@ -154,6 +155,7 @@ class Scenario:
     free_bytes: float | None = None
     seed: int = 0
     tolerated_bits: float = 0.5
+    warm_up_seconds: float = 0.0
 
     @property
     def numbers(self) -> int:

@@ -382,7 +382,10 @@ class SynchronousScript(Script):
         return {"trained": self._model.trained.detach(), "ledger": ledger}
 
     def costs(self, machines: int) -> StepCosts:
-        return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
+        seconds = self._machine.hardware.step_seconds / machines
+        if self.step == 0:
+            seconds += self._scenario.warm_up_seconds
+        return StepCosts(seconds, Wait(), PARAMETERS)
 
     def estimates(self) -> TrainingEstimates:
         why_intolerant = "it is a precise regression" * (self._scenario.tolerated_bits > 1)

@@ -133,6 +133,14 @@ def test_a_slow_link_gets_local_steps_at_once() -> None:
         assert machine.scripts[-1].step == 0
 
 
+def test_a_slow_first_step_hides_a_slow_link_only_for_a_few_steps() -> None:
+    cluster = run_of(Hardware(3, 4), Hardware(3, 4), warm_up_seconds=600)
+    first, second = (machine.scripts[-1] for machine in cluster.machines)
+    assert first.sync.why_local.startswith("even 1-bit gradients would add")
+    assert 0 < first.step == second.step <= 10
+    assert first.digest() == second.digest()
+
+
 @pytest.mark.slow
 def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
     slow = Fault("slow link", 1, step=20, seconds=3600)

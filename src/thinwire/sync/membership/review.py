@@ -40,7 +40,7 @@ from thinwire.sync.costs.contention import (
     first_solo_step,
     solo_step_role,
 )
-from thinwire.sync.costs.estimates import LOCAL, MIN_GAIN, why_local
+from thinwire.sync.costs.estimates import DEFAULT_MIN_BITS, LOCAL, MIN_GAIN, why_local
 from thinwire.sync.costs.machine_search import MachineSearch
 from thinwire.sync.costs.steps import GroupStep, steps_in
 from thinwire.sync.costs.width_search import WidthSearch
@@ -56,6 +56,8 @@ LINK_SAMPLES = 3
 """The number of exchanges before each review in which the link is timed."""
 MIN_SLOW_SECONDS = 600.0
 """The switch to local steps is final, so they must have been faster throughout this duration."""
+FIRST_STEPS = 16
+"""The times of a training's first steps may still correct its choice of synchronous steps."""
 MAX_WAIT_FOR_BITS = 60.0
 """The seconds that a slow group may lose while it waits for the guard to allow fewer bits."""
 
@@ -275,6 +277,8 @@ class Reviewer:
         if not self.widths.trial:
             self.machines = self.machines.after(steps, reports, member.bits)
         self._use(self.widths.after(steps, [*costs.seconds_by_width()], costs.transfer), group)
+        if self.widths.is_settled and member.setup.replica.position <= FIRST_STEPS:
+            self._check_first_choice(reports)
         if not self.widths.is_settled or self._awaits_fewer_bits(group.index):
             return assignment
         self._watch_for_local_steps(steps, reports)
@@ -309,6 +313,18 @@ class Reviewer:
             member.guard = member.guard.restarted(group.index)
             self._first_new_exchange = group.index
         self.widths = search
+
+    def _check_first_choice(self, reports: Reports) -> None:
+        """Repeats the leader's choice between the kinds of steps, now with measured times.
+
+        The leader knew only the first step, whose warm-up makes any link seem fast enough.
+        """
+        if any(report.link.is_fixed for report in reports.values()):
+            return
+        costs = admission.costs_in(reports, DEFAULT_MIN_BITS)
+        # A few round trips on a busy host are too little evidence for a final switch.
+        if admission.is_too_slow(costs._replace(link=costs.link._replace(latency=0.0))):
+            self._member.fall_back(why_local(costs))
 
     def _watch_for_local_steps(self, steps: Sequence[GroupStep], reports: Reports) -> None:
         """Switches to local steps once they would have been clearly faster for long enough."""
