@@ -40,7 +40,13 @@ from thinwire.sync.costs.contention import (
     first_solo_step,
     solo_step_role,
 )
-from thinwire.sync.costs.estimates import DEFAULT_MIN_BITS, LOCAL, MIN_GAIN, why_local
+from thinwire.sync.costs.estimates import (
+    DEFAULT_MIN_BITS,
+    LOCAL,
+    MIN_GAIN,
+    HiddenTransfer,
+    why_local,
+)
 from thinwire.sync.costs.machine_search import MachineSearch
 from thinwire.sync.costs.steps import GroupStep, steps_in
 from thinwire.sync.costs.width_search import WidthSearch
@@ -144,6 +150,8 @@ class Reviewer:
             guard = guard._replace(asked_bits=asked_bits, is_tolerant_kind=is_tolerant)
         if guard.min_bits != member.guard.min_bits:
             self.request()
+        if guard.min_bits > self.widths.chosen:  # Fewer machines may win against slower steps.
+            self.machines = MachineSearch(losses=self.machines.losses)
         member.guard = guard
         self._use(self.widths.at_least(guard.min_bits), group)
 
@@ -322,8 +330,10 @@ class Reviewer:
         if any(report.link.is_fixed for report in reports.values()):
             return
         costs = admission.costs_in(reports, DEFAULT_MIN_BITS)
-        # A few round trips on a busy host are too little evidence for a final switch.
-        if admission.is_too_slow(costs._replace(link=costs.link._replace(latency=0.0))):
+        # Only the link's rate counts. A few round trips on a busy host say little, and a machine
+        # that a slow link has put behind the others overstates the overlap.
+        costs = costs._replace(link=costs.link._replace(latency=0.0), overlap=HiddenTransfer())
+        if admission.is_too_slow(costs):
             self._member.fall_back(why_local(costs))
 
     def _watch_for_local_steps(self, steps: Sequence[GroupStep], reports: Reports) -> None:
