@@ -248,3 +248,5 @@ class SplitSteps:
             baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
         if (summary := self._rounds.worker.summary) is not None:
             summary.speed_up = speed_up.in_words()
+            if summary.speed_up and self._splitter.plain_steps:
+                summary.speed_up += ", not counting the steps before the first round"
