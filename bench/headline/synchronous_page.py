@@ -33,9 +33,10 @@ BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
 ON_SLOW_LINK = """\
-At 20 Mbit/s the command has `--sync gradients`, and the run sends low-rank factors. One core needs
-about a tenth of a second per step to compute them, and the embedding's rows are sent only after the
-backward pass. The runs differ widely, and the slowest of the three lost to one machine."""
+At 20 Mbit/s, even 1-bit gradients would add 0.6 s to each step of 0.8 s, so the run takes local
+steps. Its time includes a few synchronous steps before that choice. Local steps give another model,
+which on this job is a better one. Synchronous steps on this link keep one machine's accuracy, but
+are no faster than one machine."""
 NOTES = """\
 The runs chose 4-bit gradients, and one at 1 Gbit/s then switched to 8 bits. On two machines, a
 step's loss is the mean of the losses that they logged. In *two unconnected halves*, each machine
@@ -52,10 +53,7 @@ NOTES_ON_BANKING = """\
 A 4-bit gradient is 12 MB. Only about half of it is sent, because the embedding's rows are zero
 for words that occur in no recent batch. Each step waits for compression, and for the machine whose
 share of the batch has the longest text. Both machines run the full optimizer step. Under DDP the
-`Trainer` multiplies this model's loss by the number of ranks, so compare that row by its accuracy.
-
-On this job, the speedup in thinwire's own log is well below the measured one, and the log can
-wrongly warn that two machines are slower than one."""
+`Trainer` multiplies this model's loss by the number of ranks, so compare that row by its accuracy."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

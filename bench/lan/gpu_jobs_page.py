@@ -7,6 +7,7 @@ from itertools import product
 from statistics import median
 from typing import NamedTuple
 
+from bench.lan.lan_page import widths_in_words
 from bench.stored import Row, find, source, table
 
 NAME = "gpu_jobs"
@@ -60,9 +61,13 @@ Each method's overhead on the host counts in full. Four machines share two cores
 made twice as long and their links half as fast, as if each had its own core. QLoRA's steps are
 shortened to a quarter, so its host overhead counts fourfold. These runs last about a minute, which
 is less than the ten minutes that a run waits before it switches from slow synchronous steps to
-local steps. So a row has local steps only if the run chose them at its start.
+local steps. So a row has local steps only if the run chose them within its first steps.
 
-The small model has only half a million parameters. With low-rank gradients (below 2 bits), it
+thinwire's machines queue their kernels, as on a GPU: the script runs ahead until it copies its next
+batch. DDP's ranks wait for each layer instead, so their buckets leave as early as on a GPU.
+
+The small model is a regression, marked as a fine-tuning. It gets the bits that it tolerates, and a
+real job may get others. It has only half a million parameters. With low-rank gradients, it
 therefore also sleeps for as long as the real job's matrix products would take,
 at {GPU_FLOPS / 1e12:g} TFLOP/s and with tiles of {TILE_SIDE} x {TILE_SIDE}.
 It does not model the time that a GPU needs to quantize each element, or to compute a round of local
@@ -86,9 +91,8 @@ def speedup(rows: Sequence[Row], **wanted: object) -> str:
 
 
 def kind_of_steps(rows: Sequence[Row]) -> str:
-    bits = sorted({each for row in rows for each in row["bits"]})
-    unit = "bit" if bits == [1] else "bits"
-    return f"synchronous, {' and '.join(map(str, bits))} {unit}" if bits else "local"
+    widths = widths_in_words(rows)
+    return f"synchronous, {widths}" if widths else "local"
 
 
 def _lines(rows: Sequence[Row], job: str) -> list[list[str]]:

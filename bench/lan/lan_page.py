@@ -8,6 +8,7 @@ from statistics import median
 from typing import NamedTuple
 
 from bench.stored import Row, find, source, table
+from thinwire.sync.gradients.widths import format_width
 
 NAME = "lan"
 PARAMETERS = 40e6
@@ -57,12 +58,19 @@ one machine after the same number of steps. PowerSGD uses rank 8 and a single gr
 its communication does not overlap the backward pass."""
 
 
+def widths_in_words(rows: Sequence[Row]) -> str:
+    """Returns the range of the widths that these runs have used; "" for local steps."""
+    bits = sorted({each for row in rows for each in row["bits"]})
+    if len(bits) > 1:
+        return f"{bits[0]} to {bits[-1]} bits"
+    return format_width(bits[0]) if bits else ""
+
+
 def _line(rows: Sequence[Row]) -> list[str]:
     way = WAYS[rows[0]["way"]]
     label = way.label
     if way.options is not None:
-        bits = " and ".join(map(str, sorted({each for row in rows for each in row["bits"]})))
-        label = f"`{label}`: {f'{bits} bits' if bits else 'local steps'}"
+        label = f"`{label}`: {widths_in_words(rows) or 'local steps'}"
     forms = {"speedup": ".2f", "link_bits": ".1f", "learned": ".1%"}
     cells = [f"{median(row[key] for row in rows):{form}}" for key, form in forms.items()]
     return [str(rows[0]["machines"]), label, *cells, str(way.steps), str(len(rows))]
