@@ -53,7 +53,7 @@ NOTES_ON_BANKING = """\
 A 4-bit gradient is 12 MB. Only about half of it is sent, because the embedding's rows are zero
 for words that occur in no recent batch. Each step waits for compression, and for the machine whose
 share of the batch has the longest text. Both machines run the full optimizer step. Under DDP the
-`Trainer` multiplies this model's loss by the number of ranks, so compare that row by its accuracy."""
+`Trainer` multiplies this model's loss by the number of ranks, so compare only its accuracy."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

@@ -127,7 +127,7 @@ def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) ->
 def test_a_slow_link_gets_the_bits_that_the_job_has_earned_and_the_user_sees_them(run) -> None:
     run.style = "wide"
     run.steps = 30
-    options = "--sync gradients --speed 1 --max-bandwidth 8mbit"
+    options = "--sync gradients --speed 1 --max-bandwidth 3mbit"
     _, logs = run.together(f"{options} --log run.jsonl", options)
     widths = r"ompression: \d+ steps at 4 bits, \d+ at 1 bit.*; estimated cost: .*% of the loss"
     assert all(re.search(widths, log) for log in logs), logs
