@@ -45,11 +45,13 @@ from thinwire.sync.costs.estimates import (
     LOCAL,
     MIN_GAIN,
     HiddenTransfer,
+    expected_overlap,
     why_local,
 )
 from thinwire.sync.costs.machine_search import MachineSearch
 from thinwire.sync.costs.steps import GroupStep, steps_in
 from thinwire.sync.costs.width_search import WidthSearch
+from thinwire.sync.gradients.widths import is_low_rank
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.harm.guard import FIRST_PATIENCE
 from thinwire.sync.membership.member import Member
@@ -327,9 +329,12 @@ class Reviewer:
 
         The leader knew only the first step, whose warm-up makes any link seem fast enough.
         """
-        if any(report.link.is_fixed for report in reports.values()):
+        # Low-rank factors are too small to time a link well.
+        if is_low_rank(self._member.bits) or any(r.link.is_fixed for r in reports.values()):
             return
         costs = admission.costs_in(reports, DEFAULT_MIN_BITS)
+        if costs.transfer(costs.min_bits) <= expected_overlap(costs.step, costs.entries).seconds:
+            return  # The backward pass may hide the fewest bits.
         # Only the link's rate counts. A few round trips on a busy host say little, and a machine
         # that a slow link has put behind the others overstates the overlap.
         costs = costs._replace(link=costs.link._replace(latency=0.0), overlap=HiddenTransfer())
