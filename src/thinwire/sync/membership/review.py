@@ -330,7 +330,7 @@ class Reviewer:
         The leader knew only the first step, whose warm-up makes any link seem fast enough.
         """
         # Low-rank factors are too small to time a link well.
-        if is_low_rank(self._member.bits) or any(r.link.is_fixed for r in reports.values()):
+        if is_low_rank(self._member.bits) or not _may_take_local_steps(reports):
             return
         costs = admission.costs_in(reports, DEFAULT_MIN_BITS)
         if costs.transfer(costs.min_bits) <= expected_overlap(costs.step, costs.entries).seconds:
@@ -344,7 +344,7 @@ class Reviewer:
     def _watch_for_local_steps(self, steps: Sequence[GroupStep], reports: Reports) -> None:
         """Switches to local steps once they would have been clearly faster for long enough."""
         costs = self._member.costs
-        if any(report.link.is_fixed for report in reports.values()):
+        if not _may_take_local_steps(reports):
             return
         on_link = costs.link.latency + costs.transfer(self._member.bits)
         for step in steps:
@@ -401,6 +401,11 @@ class Reviewer:
         if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
             self._next_solo_step = SOLO_STEP_GROWTH * steps
             self.solo_step = solo_step_role(self._member.machine, reports, period)
+
+
+def _may_take_local_steps(reports: Reports) -> bool:
+    """Returns whether every member allows a switch to local steps."""
+    return not any(report.link.is_fixed for report in reports.values())
 
 
 def _members_without_share(assignment: Assignment, frames: Frames, workload: Workload) -> set[int]:

@@ -79,7 +79,6 @@ class _Divisions:
         A running sum or a variable without a value stands for all that the file assigns to it, as
         with `n = len(dataset)` after the loop. `seen` holds the variables that led here.
         """
-        """Returns whether an expression has a whole size, also through the assignments to it."""
         for node in ast.walk(expression):
             if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript | ast.Constant):
                 continue
