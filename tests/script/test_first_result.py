@@ -4,10 +4,11 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
 from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult
 
 
-def result_of(dtype=None, prepare=lambda x: x, seed=0, scale=1.0) -> FirstResult:
+def result_of(dtype=None, prepare=lambda x: x, seed=0, scale=1.0, scaler=None) -> FirstResult:
     torch.manual_seed(0)
     layer = nn.TransformerEncoderLayer(32, 4, 64, dropout=0.0)
     model = nn.Sequential(nn.TransformerEncoder(layer, 12, enable_nested_tensor=False))
@@ -17,8 +18,10 @@ def result_of(dtype=None, prepare=lambda x: x, seed=0, scale=1.0) -> FirstResult
     torch.manual_seed(seed)
     with torch.autocast("cpu", dtype, enabled=dtype is not None):
         loss = scale * nn.functional.cross_entropy(model(prepare(x)), y)
-    first_loss = FirstLoss.of(loss, None)
+    first_loss = FirstLoss.of(loss, scaler)
     loss.backward()
+    if scaler is not None:
+        scaler.load_state_dict(scaler.state_dict() | {"scale": 0.5})
     return FirstResult.of(torch.optim.SGD(model.parameters()), [model], 0, 1, first_loss)
 
 
@@ -40,3 +43,24 @@ def test_another_loss_is_named() -> None:
 
 def test_other_random_numbers_are_no_evidence() -> None:
     assert "different random numbers" in result_of(seed=1).why_incomparable(result_of())
+
+
+def test_the_gradients_after_an_overflow_are_no_evidence() -> None:
+    scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
+    assert result_of(prepare=lambda x: x.flip(1), scaler=scaler).difference(result_of()) == ""
+
+
+def test_the_scripts_own_generator_counts_among_the_random_numbers() -> None:
+    def with_noise(seed):
+        generator = torch.Generator().manual_seed(seed)
+        return result_of(prepare=lambda x: x + torch.randn(x.shape, generator=generator))
+
+    assert with_noise(1).why_incomparable(with_noise(1)) == ""
+    assert "different random numbers" in with_noise(1).why_incomparable(with_noise(2))
+
+
+def test_a_frozen_weight_that_a_library_has_emptied_matches_any() -> None:
+    model = nn.Linear(4, 4).requires_grad_(False)
+    whole = fingerprints_of(model, ())["weight"]
+    model.weight.data = torch.empty(0)
+    assert may_be_same(whole, fingerprints_of(model, ())["weight"])

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import gc
 import sys
+import traceback
 from collections.abc import Sequence
 from itertools import compress, repeat
 from operator import is_
-from typing import TypeVar
+from types import FunctionType, ModuleType
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from thinwire.base.private_apis.python import variables_of
 from thinwire.base.private_apis.torch import is_known
 
 T = TypeVar("T")
 KEEPS_GRADIENTS = "keeps_gradients"
 """The name of an attribute that marks a DDP wrapper whose forward pass prepares no all-reduce."""
+MAX_REFERENCES = 5
+MAX_HELD = 200
+"""A search follows this many references in a row, and this many of each object's."""
+_CODE_TYPES = (ModuleType, FunctionType, type)
 Wrapper = nn.parallel.DistributedDataParallel
 
 
@@ -49,6 +56,24 @@ def gradient_senders(params: Sequence[Tensor], across: Sequence[int]) -> list[Wr
     """Returns the DDP modules found by `wrappers_of` that all-reduce gradients."""
     found = wrappers_of(params, across)
     return [w for w in found if w.require_backward_grad_sync and not hasattr(w, KEEPS_GRADIENTS)]
+
+
+def reachable_from_stack(kind: type[T]) -> list[T]:
+    """Returns the objects of a class that the running functions' variables lead to in a few steps.
+
+    Unlike `objects_of`, this also finds objects that the garbage collector does not track.
+    """
+    level: list[object] = []
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        level += [*variables_of(frame), *frame.f_globals.values()]
+    seen: dict[int, object] = {}
+    for _ in range(MAX_REFERENCES):
+        new = {id(each): each for each in level if id(each) not in seen}
+        seen |= new
+        holders = (each for each in new.values() if not issubclass(type(each), _CODE_TYPES))
+        level = [held for each in holders for held in gc.get_referents(each)[:MAX_HELD]]
+    found: list[Any] = [each for each in seen.values() if issubclass(type(each), kind)]
+    return found
 
 
 def objects_of(kind: type[T], made_after: object) -> list[T]:

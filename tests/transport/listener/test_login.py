@@ -7,6 +7,8 @@ import random
 import socket
 import ssl
 import struct
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -332,3 +334,38 @@ def test_a_client_of_another_release_gets_one_line(port: int, tmp_path, monkeypa
     monkeypatch.setattr(connection, "SERVICE", "thinwire.Port1")
     with pytest.raises(ConfigError, match=r"^[^\n]*install the same release on all machines$"):
         open_place(f"thinwire://127.0.0.1:{port}", key=tmp_path / "key").names("")
+
+
+OTHER_TLS = """
+import sys
+if sys.argv[1] == "truststore":
+    import contextlib, truststore
+    from truststore import _api
+    # As on Windows and macOS, where it switches OpenSSL's verification off.
+    @contextlib.contextmanager
+    def unverified(context):
+        type(context).__mro__[1].verify_mode.__set__(context, 0)
+        yield
+    _api._configure_context = unverified
+    truststore.inject_into_ssl()
+from thinwire.base.encryption import SharedKey
+from thinwire.transport.listener.login import Admission, ClientLogin
+client = ClientLogin(SharedKey(bytes(32)))
+print(client.hello.hex(), flush=True)
+print(client.prove(bytes.fromhex(input()), Admission(b"s" * 32, "test")).hex())
+"""
+
+
+@pytest.mark.parametrize("other", ["curves", "truststore"])
+def test_a_client_with_another_tls_setup_logs_in(other: str, tmp_path: Path) -> None:
+    if other == "truststore":
+        pytest.importorskip("truststore")
+    config = "openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups=ffdhe2048:P-256\n"
+    (tmp_path / "openssl.cnf").write_text(config)
+    variables = os.environ | {"OPENSSL_CONF": str(tmp_path / "openssl.cnf")}
+    words = [sys.executable, "-c", OTHER_TLS, other]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(words, env=variables, text=True, **pipes) as client:
+        server = ServerLogin(KEY, bytes.fromhex(client.stdout.readline()))
+        proof = client.communicate(server.reply.hex())[0]
+    assert server.admit(bytes.fromhex(proof)) == ADMISSION

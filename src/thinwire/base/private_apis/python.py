@@ -14,6 +14,14 @@ from types import CodeType, FrameType
 from typing import Any
 
 
+def set_in_context(context: object, name: str, value: int) -> None:
+    """Sets a property of an `ssl.SSLContext`, even if `truststore` has replaced that class.
+
+    The setters of `ssl` look up the class by its name, and would then call themselves forever.
+    """
+    getattr(import_module("_ssl")._SSLContext, name).__set__(context, value)
+
+
 def variables_of(frame: FrameType) -> list[Any]:
     """Returns the values of a running function's variables."""
     return list(frame.f_locals.values())

@@ -68,6 +68,11 @@ def shape_in(fingerprint: str) -> str:
     return fingerprint.partition(":")[0]
 
 
+def is_absent(fingerprint: str) -> bool:
+    """Returns whether a tensor is empty, as when a library has moved its values off the GPU."""
+    return "0" in shape_in(fingerprint).split("x")
+
+
 def may_be_same(first: str, second: str) -> bool:
     """Returns False if two fingerprints cannot come from one tensor, however it was rounded.
 
@@ -77,6 +82,8 @@ def may_be_same(first: str, second: str) -> bool:
         >>> may_be_same(half, brain), may_be_same(half, _fingerprint(1.02 * weights))
         (True, False)
     """
+    if is_absent(first) or is_absent(second):
+        return True
     if first == second or shape_in(first) != shape_in(second):
         return first == second
     (_, own_name, own), (_, other_name, other) = first.split(":"), second.split(":")

@@ -25,10 +25,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.base.encryption import SECRET, SharedKey
+from thinwire.base.private_apis.python import set_in_context
 from thinwire.errors import ConfigError
 
 MAX_MESSAGE = 1 << 13
-"""The maximum size in bytes of a login's message. With post-quantum TLS, the largest has 2 kB."""
+"""The maximum size in bytes of a login's message."""
+CURVE = "prime256v1"
+"""The curve of the key exchange. TLS 1.3 requires it of every implementation."""
 VALID_FROM = datetime(1950, 1, 1)
 VALID_UNTIL = datetime(9999, 12, 31)
 """The certificate is valid at any time, so that a login does not depend on a machine's clock."""
@@ -117,7 +120,6 @@ class _Tls:
         self._incoming.write(received)
         with _as_connection_error():
             self._connection.do_handshake()
-        # A script may make `ssl` trust the system's authorities too, as `truststore` does.
         if self._connection.getpeercert(binary_form=True) != self._credentials.certificate:
             raise OtherKey
 
@@ -206,9 +208,13 @@ def _credentials(seed: bytes) -> Credentials:
 
 def _context(protocol: ssl._SSLMethod, trusted: bytes) -> ssl.SSLContext:
     # Not `create_default_context`, which writes the secrets of TLS to $SSLKEYLOGFILE.
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # `truststore` puts a subclass into `ssl`, which asks the system instead of verifying.
+    own_class = next(kind for kind in ssl.SSLContext.__mro__ if kind.__module__ == "ssl")
+    context: ssl.SSLContext = own_class(protocol)
+    set_in_context(context, "minimum_version", ssl.TLSVersion.TLSv1_3)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
+    set_in_context(context, "verify_mode", ssl.CERT_REQUIRED)
+    # If the two sides preferred different curves, TLS would need two more messages.
+    context.set_ecdh_curve(CURVE)
     context.load_verify_locations(cadata=trusted)
     return context

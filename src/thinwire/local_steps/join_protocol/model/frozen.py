@@ -16,6 +16,7 @@ from thinwire.local_steps.store_rounds.opening import Run, frozen_in
 from thinwire.local_steps.worker.fingerprints import (
     Fingerprints,
     fingerprints_of,
+    is_absent,
     may_be_same,
     shape_in,
 )
@@ -59,6 +60,8 @@ def _check_irreplaceable(proposal: Run, run: Run, place: str) -> None:
             reason = "is missing or offloaded, or has another shape or dtype"
         elif name not in local_prints or name not in run_prints:
             reason = f"is only in {'this machine' if name in local_prints else 'the run'}'s model"
+        elif is_absent(local_prints[name]) or is_absent(run_prints[name]):
+            continue
         elif shape_in(local_prints[name]) != shape_in(run_prints[name]):
             local_shape = shape_in(local_prints[name])
             run_shape = shape_in(run_prints[name])

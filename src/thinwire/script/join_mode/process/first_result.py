@@ -17,11 +17,12 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.base.heap import reachable_from_stack
 from thinwire.base.private_apis.torch import dtype_of_output, is_capturing
 from thinwire.local_steps.worker.held import training_in
 from thinwire.script.join_mode.split.graph import Output, outputs_before
 from thinwire.script.join_mode.watch.generators import HOST_RNGS
-from thinwire.sync.reducer.checksums import is_dense
+from thinwire.sync.reducer.checksums import are_finite, is_dense
 from thinwire.sync.state.drift import sample_of
 
 LOSS_TOLERANCE = 0.05
@@ -38,10 +39,23 @@ Earlier layers are left out, since a deep network amplifies the rounding errors 
 
 
 class FirstLoss(NamedTuple):
-    """The loss of the first backward pass, and the dtypes at the end of its graph."""
+    """The loss of the first backward pass, and the dtypes at the end of its graph.
+
+    Args:
+        value: the loss, without the scale.
+        dtypes: the names of those dtypes.
+        scaler, scale: the script's `GradScaler` or None, and its scale in that pass.
+    """
 
     value: float = math.nan
     dtypes: str = ""
+    scaler: Any = None
+    scale: float = 1.0
+
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether the scaler has skipped steps since, so that the gradients are another batch's."""
+        return self.scaler is not None and self.scaler.get_scale() < self.scale
 
     @staticmethod
     def of(losses: Any, scaler: Any) -> FirstLoss:
@@ -53,7 +67,7 @@ class FirstLoss(NamedTuple):
         outputs = outputs_before([Output(loss.grad_fn)], lambda _: True)
         dtypes = {str(dtype_of_output(*output)) for output in outputs}
         scale = 1.0 if scaler is None else scaler.get_scale()
-        return FirstLoss(float(loss.data) / scale, " ".join(sorted(dtypes)))
+        return FirstLoss(float(loss.data) / scale, " ".join(sorted(dtypes)), scaler, scale)
 
 
 class FirstResult(NamedTuple):
@@ -87,6 +101,9 @@ class FirstResult(NamedTuple):
         trained_ids = set(map(id, trained))
         frozen = [p for model in models for p in model.parameters() if id(p) not in trained_ids]
         matrices = [p.grad for p in trained if p.grad is not None and p.dim() > 1]
+        matrices = matrices[-COMPARED_MATRICES:]
+        if loss.has_overflowed or not are_finite(matrices):
+            matrices = []
         return FirstResult(
             step=step,
             seed=torch.initial_seed(),
@@ -95,7 +112,7 @@ class FirstResult(NamedTuple):
             batch=batch,
             random_numbers=_checksum_of_generators(trained[:1], loss.dtypes),
             loss=loss.value,
-            gradients=[rounded_sample([grad]) for grad in matrices[-COMPARED_MATRICES:]],
+            gradients=[rounded_sample([grad]) for grad in matrices],
         )
 
     def why_incomparable(self, other: FirstResult) -> str:
@@ -147,10 +164,26 @@ def _cosine(first: Sequence[float], second: Sequence[float]) -> float:
 def _checksum_of_generators(weights: Sequence[Tensor], dtypes: str) -> int:
     """Returns a checksum that is equal on two machines only if they have drawn the same numbers."""
     states: list[object] = [rng.state_bytes() for rng in HOST_RNGS]
+    generators = reachable_from_stack(torch.Generator)
     for device in (weight.device for weight in weights if not weight.is_cpu):
-        if device.type != "cuda":
+        if device.type == "cuda":
+            generators.append(torch.cuda.default_generators[device.index])
+        else:
             states.append((device.type, torch.__version__, dtypes))
-        elif offset := torch.cuda.default_generators[device.index].get_offset():
-            # How a kernel maps a seed to its elements depends on all of these.
-            states.append((offset, torch.cuda.get_device_name(device), torch.__version__, dtypes))
+    # The order of the script's own generators varies, and so does the number of unused ones.
+    states += sorted({_numbers_of(generator, dtypes) for generator in generators} - {""})
     return zlib.crc32(repr(states).encode())
+
+
+def _numbers_of(generator: torch.Generator, dtypes: str) -> str:
+    """Describes the numbers that a generator has given; "" if it has given none."""
+    device = generator.device
+    if device.type != "cuda":
+        unused = torch.Generator(device).manual_seed(generator.initial_seed())
+        state = generator.get_state()
+        return "" if state.equal(unused.get_state()) else str(zlib.crc32(state.numpy().tobytes()))
+    if not (offset := generator.get_offset()):
+        return ""
+    # How a kernel maps a seed to its elements depends on all of these.
+    gpu = torch.cuda.get_device_name(device)
+    return repr((generator.initial_seed(), offset, gpu, torch.__version__, dtypes))

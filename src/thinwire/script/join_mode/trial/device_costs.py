@@ -49,9 +49,9 @@ def coding_seconds(
 
     That covers everything but the link. It overwrites the gradients.
     """
-    random = torch.Generator(params[0].device).manual_seed(0)
     for p in params:
         if p.grad is None:  # The script has cleared it.
+            random = torch.Generator(p.device).manual_seed(p.numel())
             p.grad = torch.empty_like(p).normal_(generator=random)
     mean = GradientMean(params, on_host=on_host, modules=models)
     seconds = {}
@@ -70,9 +70,8 @@ def _time_exchange(mean: GradientMean, bits: float) -> float:
     own_bodies = [mean.encode(bucket, bits, 1.0) for bucket in range(len(mean.buckets))]
     mean.begin_writing((), counts=True)
     for bucket, (own, codec) in enumerate(zip(own_bodies, mean.codecs(bits), strict=True)):
-        wait_for_device(mean.params[0].device)
-        sent = own.on_host()
-        assert sent is not None
+        while (sent := own.on_host()) is None:  # The first call only begins a GPU's copy.
+            wait_for_device(mean.params[0].device)
         received = Body.unpacked(sent.packed(), codec.blocks, codec.bits)
         mean.apply(bucket, [own, received], bits, 1.0, MeanScaling(0.5))  # The mean of the two.
     wait_for_device(mean.params[0].device)
