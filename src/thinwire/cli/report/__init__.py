@@ -15,7 +15,7 @@ from thinwire.base.text import for_html
 from thinwire.base.units import format_size
 from thinwire.base.warning import with_name
 from thinwire.cli.invitation import VARIABLE, looks_like_invitation
-from thinwire.cli.place import Key, place_of
+from thinwire.cli.place import Key, place_of, run_folder_here
 from thinwire.cli.report.figures import panels, svg
 from thinwire.cli.report.mean import mean
 from thinwire.cli.report.page import document, notes_box, swatch
@@ -30,14 +30,15 @@ MOST_NAMED = 10
 
 def report(
     runs: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             envvar=VARIABLE,
-            metavar="RUN...",
+            metavar="[RUN...]",
             help="Log files (.jsonl) or folders of logs. For a run in join mode, you can pass its "
-            "folder, its bucket's URL or its listener's HOST:PORT instead.",
+            "folder, its bucket's URL or its listener's HOST:PORT instead. The default is the run "
+            "that `thinwire status` shows.",
         ),
-    ],
+    ] = None,
     output: Annotated[
         Path,
         typer.Option(
@@ -62,6 +63,7 @@ def report(
         raise ConfigError(f"{output}: the name must end in .html (a page) or .png (a picture)")
     check_writable(output)
     _check_matplotlib()
+    runs = runs or [str(run_folder_here())]
     is_invited = runs == os.environ.get(VARIABLE, "").split()
     if is_invited or (len(runs) == 1 and (key is not None or _is_place(runs[0]))):
         _report_machines(None if is_invited else runs[0], key, output)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby, islice, pairwise
 from statistics import fmean
 from typing import Any
 
@@ -83,12 +83,15 @@ def _loss_panel(histories: Histories) -> Panel:
         for machine, points in histories.items():
             colour, marker, line = style(machine)
             reach = round(SMOOTHING * len(points))
+            known = [point for point in points if point.loss is not None]
+            # The window spans the machine's starts, or each would begin and end with a raw loss.
+            smoothed = _smoothed([point.loss for point in points if point.loss is not None], reach)
             steps: list[float] = []
             losses: list[float] = []
-            for _, of_start in groupby(points, key=lambda point: point.start):
-                known = [(point.step, point.loss) for point in of_start if point.loss is not None]
-                steps += [*(step for step, _ in known), math.nan]
-                losses += [*_smoothed([loss for _, loss in known], reach), math.nan]
+            for _, of_start in groupby(known, key=lambda point: point.start):
+                own_steps = [point.step for point in of_start]
+                steps += [*own_steps, math.nan]
+                losses += [*islice(smoothed, len(own_steps)), math.nan]
             every = max(1, len(steps) // 8)
             axes.plot(
                 steps, losses, color=colour, linestyle=line, linewidth=1.5, marker=marker,
