@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.errors import ConfigError
 
@@ -17,6 +17,10 @@ VARIABLE = "THINWIRE_RUN"
 LOADER_WORKER = "THINWIRE_LOADER_WORKER"
 """The environment variable that marks a data loader worker which was not forked. It holds, as
 JSON, the seed that join mode has given the worker's parent."""
+HOSTS = "THINWIRE_HOSTS"
+"""The environment variable that holds the `StartedMachines` of a run with `--hosts`, as JSON."""
+UNTRACKED = "THINWIRE_UNTRACKED"
+"""The environment variable that marks a script whose trackers and uploads must reach no server."""
 SETTINGS = (
     "late", "fragments", "outer_on", "residual", "buffers", "clear_residual_at_drop", "seed",
 )  # fmt: skip
@@ -25,6 +29,28 @@ ON_ROUNDS: list[Callable[[Any], None]] = []
 """Callbacks of `thinwire run`, called with each `LocalSGD` of this process, however it is made."""
 ON_CONNECT: list[Callable[[], None]] = []
 """Callbacks of `thinwire run`, called when a script calls `connect` and so needs no patches."""
+
+
+class StartedMachines(NamedTuple):
+    """The machines of a run with `--hosts`.
+
+    Args:
+        names: the host name of each machine, by its number. The user's own machine is the first.
+        own: the number of this process's machine.
+    """
+
+    names: Sequence[str]
+    own: int
+
+    def variables(self) -> dict[str, str]:
+        """Returns the environment variables from which `started_machines` reads this value."""
+        return {HOSTS: json.dumps(self)}
+
+
+def started_machines() -> StartedMachines | None:
+    """Returns the machines of this process's run; None unless `--hosts` has started them."""
+    text = os.environ.get(HOSTS)
+    return StartedMachines(*json.loads(text)) if text else None
 
 
 def command_options() -> dict[str, Any]:

@@ -3,17 +3,51 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
-from thinwire.base.command import command_options
+from thinwire.base.command import command_options, started_machines
 
 LOG = logging.getLogger("thinwire")
+_MACHINES = re.compile(r"\b[Mm]achine (\d+)\b(?! of \d)|\b[Mm]achines \[?(\d+(?:, \d+)*)\b\]?")
 
 
 def detail(text: str, *values: object) -> None:
     """Logs a detail at the debug level, or at the info level if the command has `--log`."""
     LOG.log(logging.INFO if command_options().get("log") else logging.DEBUG, text, *values)
+
+
+def routine(text: str, *values: object) -> None:
+    """Logs an ordinary event. It is a `detail` with `--hosts`, whose one terminal says little."""
+    (LOG.info if started_machines() is None else detail)(text, *values)
+
+
+def with_host_names(text: str, names: Sequence[str]) -> str:
+    """Replaces the machines' numbers in a message with their names.
+
+    Example:
+        >>> with_host_names("machine 1 waits for machines [0, 2]", ["desk", "pc2", "pc3"])
+        'pc2 waits for desk, pc3'
+    """
+
+    def replace(match: re.Match[str]) -> str:
+        numbers = [int(number) for number in (match[1] or match[2]).split(", ")]
+        return ", ".join(names[n] for n in numbers) if max(numbers) < len(names) else match[0]
+
+    return _MACHINES.sub(replace, text)
+
+
+def _name_machines(record: logging.LogRecord) -> bool:
+    # The protocols that write the messages know a machine only by its number.
+    if (machines := started_machines()) is not None:
+        record.msg = with_host_names(record.getMessage(), machines.names)
+        record.args = ()
+    return True
+
+
+LOG.addFilter(_name_machines)
 
 
 def for_own_code(text: str, *values: object) -> None:

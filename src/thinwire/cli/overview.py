@@ -69,6 +69,11 @@ class Overview:
         is_in_run = self.counts(machine) or self.state_of(machine) == "finished"
         return (self.heartbeats[machine].share or 0.0) if is_in_run else 0.0
 
+    def name_of(self, machine: int) -> str:
+        """Returns a machine's host name, or else such as "machine 2"."""
+        heartbeat = self.heartbeats.get(machine)
+        return heartbeat.name if heartbeat and heartbeat.name else f"machine {machine}"
+
     def state_of(self, machine: int) -> str:
         """Returns a machine's state, such as "training", "hung" or "not started"."""
         if (heartbeat := self.heartbeats.get(machine)) is None:
@@ -200,7 +205,7 @@ class Overview:
                 _ago(self.since_step(machine)),
                 _ago(self.ages[machine]),
             )
-            rows.append((str(machine), self.state_of(machine), *cells))
+            rows.append((heartbeat.name or str(machine), self.state_of(machine), *cells))
         return rows
 
     def remarks(self) -> Iterator[str]:
@@ -234,7 +239,7 @@ class Overview:
             if heartbeat.error:
                 said.append(f"last error: {heartbeat.error}")
             if said:
-                yield f"machine {machine}: {'; '.join(said)}"
+                yield f"{self.name_of(machine)}: {'; '.join(said)}"
         for machine in find_outliers(self.heartbeats):
             yield format_outlier_warning(machine, self.heartbeats)
 

@@ -27,7 +27,7 @@ from thinwire.base.platforms import native, signals_named
 from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
-from thinwire.cli.hosts.ssh import HostName, parse_hosts_and_send
+from thinwire.cli.hosts.ssh import HostOptions
 from thinwire.cli.invitation import Invitation, take_from_environment
 from thinwire.cli.invite import key_of_listener
 from thinwire.cli.join.child import cannot_run
@@ -80,10 +80,25 @@ def run(
         list[Path] | None,
         typer.Option(
             metavar="PATH",
-            help="With --hosts, also send this file or folder, which .gitignore excludes. This "
+            help="With --hosts, also send this file or folder, which git ignores, lies outside the "
+            "project, or holds a secret. This option can be repeated.",
+        ),
+    ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --hosts, also pass on this environment variable, such as HF_TOKEN. This "
             "option can be repeated.",
         ),
     ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="With --hosts, only list the files and the variables that would be sent.",
+        ),
+    ] = False,
     listen: Annotated[
         str | None,
         typer.Option(
@@ -297,12 +312,15 @@ def run(
         options["log"] = str(log.absolute())
     if max_bandwidth is not None:
         options["max_bandwidth"] = _parse_bandwidth(max_bandwidth)
-    host_names = _parse_hosts(
-        hosts, send, {"--machines": machines, "--machine": machine, "--key": key}
+    host_options = _parse_hosts(
+        hosts, send, env, {"--machines": machines, "--machine": machine, "--key": key}
     )
-    if host_names:
+    if dry_run:
+        _list_workspace(host_options, command)
+        return
+    if host_options.names:
         listen = listen or USUAL_PORT
-        machines = 1 + len(host_names)
+        machines = 1 + len(host_options.names)
     invitation = take_from_environment()
     alternatives: tuple[Address, ...] = ()
     if invitation is not None and join is None and listen is None:
@@ -333,7 +351,7 @@ def run(
             speed=speed,
             restarts=restart,
             is_fresh=fresh,
-            has_hosts=bool(host_names),
+            has_hosts=bool(host_options.names),
             batch=join_options.batch if batch is None else batch,
             sync=sync,
             min_bits=min_bits,
@@ -371,10 +389,10 @@ def run(
     ]
     with ExitStack() as stack:
         others = None
-        if host_names:
+        if host_options.names:
             from thinwire.cli.hosts.members import prepared_hosts
 
-            prepared = prepared_hosts(host_names, command, send or [], join_options, shared_options)
+            prepared = prepared_hosts(host_options, command, join_options, shared_options)
             others = stack.enter_context(prepared)
         code = _join(
             join_options, command, options, shared_options, invitation, alternatives, others
@@ -418,13 +436,25 @@ def _join(
 
 
 def _parse_hosts(
-    hosts: str | None, send: list[Path] | None, conflicting: dict[str, object]
-) -> list[HostName]:
+    hosts: str | None,
+    send: list[Path] | None,
+    env: list[str] | None,
+    conflicting: dict[str, object],
+) -> HostOptions:
     """Parses `--hosts`, with which none of the `conflicting` options may have a value."""
     for name, value in conflicting.items():
         if hosts is not None and value is not None:
             raise ConfigError(f"--hosts counts and invites its machines itself; leave out {name}")
-    return parse_hosts_and_send(hosts, send)
+    return HostOptions.parse(hosts, send, env)
+
+
+def _list_workspace(options: HostOptions, command: list[str]) -> None:
+    """Prints what the hosts would get, and contacts none of them."""
+    from thinwire.cli.hosts.workspace import Workspace
+
+    if not options.names:
+        raise ConfigError("--dry-run lists what the machines of --hosts would get; add that option")
+    typer.echo("\n".join(Workspace(command, options.included, options.variables).lines()))
 
 
 def _peer_port(address: str | None, is_forbidden: bool) -> bool | str:

@@ -8,7 +8,6 @@ or begins to train, so a launcher or a data loader's worker process never pays f
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import Any
 
@@ -55,11 +54,19 @@ def in_safetensors(module: Any) -> None:
 
     watch_saves(module, "save_file", "tensors", "filename")
     watch_saves(module, "save", "tensors", "filename")  # `save` returns bytes, and has no file.
-    if "THINWIRE_TRIAL" in os.environ:
-        from thinwire.script.join_mode.trial.steps import held_output
 
-        if (output := held_output()) is not None:
-            output.patch_libraries()
+
+def in_tracker(module: Any) -> None:
+    """Keeps a library from reporting or uploading, if another machine does that for the run."""
+    from thinwire.script.libraries import trackers
+
+    patches = {
+        "wandb": trackers.silence_wandb,
+        "mlflow": trackers.silence_mlflow,
+        "huggingface_hub.hf_api": trackers.skip_hub_uploads,
+        "transformers.utils.hub": trackers.skip_model_pushes,
+    }
+    patches[module.__name__](module)
 
 
 def in_keras(module: Any) -> None:

@@ -35,6 +35,13 @@ Host off
     HostName 10.77.0.1
 Host unknown
     HostKeyAlias unknown
+Host pc3
+    RemoteCommand tmux new -A
+    ControlMaster auto
+    ControlPath {folder}/%n
+    ControlPersist 600
+    ExitOnForwardFailure yes
+    LocalForward 10.77.0.9:8888 localhost:8888
 Host * !stranger
     IdentityFile {folder}/user_key
 Host *

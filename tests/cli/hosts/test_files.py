@@ -1,122 +1,128 @@
-"""What a host gets, and what its copy of the working folder does with it."""
+"""Git decides which files a host gets."""
 
-import io
 import os
-import sys
-import tarfile
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
-from thinwire.cli.hosts.files import find_workspace
-from thinwire.cli.hosts.mirror import Mirror
-from thinwire.cli.hosts.ssh import parse_hosts
+from tests.cli.hosts.projects import git, relative, write
+from thinwire.cli.hosts.files import Listing
 from thinwire.errors import ConfigError
 
-
-def write(files: dict[str, str]) -> None:
-    for name, text in files.items():
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).write_bytes(text.encode())
-
-
-@pytest.fixture(autouse=True)
-def project(tmp_path, monkeypatch) -> None:
-    (tmp_path / "repository" / "project").mkdir(parents=True)
-    monkeypatch.chdir(tmp_path / "repository" / "project")
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+pytestmark = pytest.mark.usefixtures("project")
+NAMES = st.sampled_from(["a", "data", "b.pt", "c d", "ü.py", ":x", "[a]", "#y", "!z"])
+PATHS = st.lists(NAMES, min_size=1, max_size=3).map("/".join)
+PATTERNS = st.tuples(
+    st.sampled_from(["", "", "!", "/", "**/"]),
+    NAMES | st.sampled_from(["*", "*.pt", "a/*", "a/**", "[a-c]*"]),
+    st.sampled_from(["", "", "/", "\\", "\r", " "]),
+).map("".join)
+LISTS = (".gitignore", "a/.gitignore", ".git/info/exclude", "../global")
 
 
-def update(*included: str) -> Mirror:
-    """Does what `RemoteHost` and its agent do, and returns the copy."""
-    mirror = Mirror("copy", find_workspace(["python"], [*map(Path, included)]).files)
-    mirror.set_aside([name for name in mirror.unlisted_paths() if not os.path.lexists(name)])
-    stream = io.BytesIO()
-    with tarfile.open(fileobj=stream, mode="w|", dereference=True) as archive:
-        for name in mirror.wanted():
-            archive.add(name)
-    mirror.receive(io.BytesIO(stream.getvalue()))
-    return mirror
+def listed(*included: str) -> Listing:
+    listing = Listing()
+    listing.add_project(Path.cwd())
+    for path in included:
+        listing.add_all(Path(path).absolute())
+    return listing
 
 
-def test_ignored_files_environments_and_runs_stay_here() -> None:
-    ignores = {"../.gitignore": "*.log\n", ".gitignore": "\ufeffdata/\r\n/*.pt\r\n"}
+@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    tracked=st.lists(PATHS, max_size=4),
+    untracked=st.lists(PATHS, min_size=3, max_size=12),
+    excludes=st.dictionaries(st.sampled_from(LISTS), st.lists(PATTERNS, max_size=4)),
+)
+def test_the_sent_files_are_gits_own_list(project, tracked, untracked, excludes) -> None:
+    os.chdir(tempfile.mkdtemp(dir=tempfile.mkdtemp(dir=project)))
+    git("init")
+    git("config", "core.excludesFile", os.path.abspath("../global"))
+
+    def write_possible(files) -> None:
+        for name, text in files.items():
+            with suppress(OSError):  # A folder has the name of a file.
+                write({name: text})
+
+    write_possible(dict.fromkeys(tracked, ""))
+    git("add", ".")
+    write_possible(dict.fromkeys(untracked, ""))
+    write_possible({name: "\n".join(lines) for name, lines in excludes.items()})
+    expected = git("ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
+    assert relative(listed().files) == set(expected[:-1])
+
+
+def test_without_a_repository_ignored_files_environments_and_runs_stay_here() -> None:
+    ignores = {".gitignore": "\ufeffdata/\r\n/*.pt\r\n", "../../.config/git/ignore": "*.log\n"}
     kept = {"a.py": "", "sub/b.pt": "", "sub/b.log": "", "sub/.gitignore": "!b.log\n"}
-    skipped = ["../.git/HEAD", "a.pt", "a.log", "data/x", "env/pyvenv.cfg", "env/a.py", "run/.key"]
+    skipped = ["a.pt", "a.log", "data/x", "env/pyvenv.cfg", "env/a.py", "run/.key"]
     write(ignores | kept | dict.fromkeys([*skipped, "thinwire-logs/a", "__pycache__/a"], ""))
-    os.symlink("..", "sub/loop")
-    os.symlink("nowhere", "broken")
-    assert find_workspace(["python"], []).files.keys() == {*kept, ".gitignore"}
-    assert "data/x" in find_workspace(["python"], [Path("data")]).files
+    assert relative(listed().files) == {*kept, ".gitignore"}
+    assert "data/x" in relative(listed("data").files)
 
 
-def test_a_command_keeps_its_words_and_variables_but_not_its_environment(monkeypatch) -> None:
-    source = "os.environ['RATE'], os.getenv('HOME'), os.getenv('BOT_TOKEN'), os.getenv('UNSET')"
-    write({"a.py": source, ".gitignore": "data\nout\n", "data/x": "", "out/x": "", "../b.csv": ""})
-    for name in ("RATE", "BOT_TOKEN", "UNREAD"):
-        monkeypatch.setenv(name, "1")
-    words = [
-        "--data=data",
-        "--save_dir",
-        "out",
-        "out",
-        "--init",
-        "out/x",
-        "../b.csv",
-        "new.pt",
-        ".",
-    ]
-    workspace = find_workspace([sys.executable, os.path.abspath("a.py"), *words], [])
-    assert workspace.command == [Path(sys.executable).name, "./a.py", *words]
-    assert workspace.variables == {"RATE": "1"}
-    assert workspace.paths == ["data", "out/x", "../b.csv"]
+def test_a_subfolder_follows_its_repository_unless_that_ignores_it() -> None:
+    git("init", "..")
+    write({"../.gitignore": "*.log\n", "../other.py": "", "a.py": "", "a.log": ""})
+    assert relative(listed().files) == {"a.py"}
+    write({"../.gitignore": "project/\n"})
+    assert relative(listed().files) == {"a.py", "a.log"}
 
 
-def test_a_setting_whose_name_merely_contains_a_secret_word_is_sent(monkeypatch) -> None:
-    settings = {"NUM_PASSES": "2", "EVAL_DURING_TRAINING": "1"}
-    variables = settings | {"PGPASSWORD": "x", "MONGO_URI": "x", "DB_URIS": "x"}
-    write({"a.py": ", ".join(f"os.getenv('{name}')" for name in variables)})
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
-    assert find_workspace([sys.executable, "a.py"], []).variables == settings
+def test_submodules_and_nested_repositories_have_their_own_lists() -> None:
+    write(
+        {"../library/a.py": "", "../library/.gitignore": "*.o\n", "nested/b.py": "", "nested/c": ""}
+    )
+    for words in ("init", "add .", "commit -m first"):
+        git("-C", "../library", *words.split())
+    git("init")
+    git("submodule", "add", os.path.abspath("../library"), "module")
+    git("init", "nested")
+    write({"module/a.o": "", "module/new.py": "", "nested/.git/info/exclude": "c\n"})
+    expected = {".gitmodules", "module/a.py", "module/.gitignore", "module/new.py", "nested/b.py"}
+    assert relative(listed().files) == expected
 
 
-def test_only_changes_are_sent_and_nothing_is_deleted() -> None:
-    write({"a.py": "1", "deep/er/b.py": "2", "deep/er/c.py": "3", "out/kept": ""})
-    mirror = update()
-    assert mirror.wanted() == []
-    write({f"{mirror.folder}/out/checkpoint-9/weights": "4", "a.py": "11"})
-    os.remove("deep/er/b.py")
-    assert Mirror("copy", find_workspace(["python"], []).files).wanted() == ["a.py"]
-    update()
-    found = {f.name: f.read_text() for f in mirror.folder.rglob("*") if f.is_file()}
-    assert found == {"a.py": "11", "c.py": "3", "kept": ""}
-    aside = {f.name: f.read_text() for f in mirror.sibling(".old").rglob("*") if f.is_file()}
-    assert aside == {"b.py": "2", "weights": "4"}
+def test_folders_arrive_unless_they_are_ignored_inputs() -> None:
+    write(
+        {".gitignore": "*.pt\ndata/\nempty/\nruns/\n", "best/a.pt": "", "data/x": "", "runs/x": ""}
+    )
+    for name in ("empty", "deep/er"):
+        os.makedirs(name)
+    assert relative(listed().folders) == {".", "best", "empty", "runs", "deep", "deep/er"}
 
 
-def test_nothing_is_written_through_a_link() -> None:
-    write({"../theirs/x": "theirs", "x": "ours"})
-    folder = update().folder
-    (folder / "x").unlink()
-    (folder / "x").symlink_to(Path("../theirs/x").resolve())
-    (folder / "data").symlink_to(Path("../theirs").resolve())
-    update()
-    write({"data/x": "ours"})
-    with pytest.raises(OSError, match="behind a link"):
-        update()
-    assert [(f.name, f.read_text()) for f in Path("../theirs").iterdir()] == [("x", "theirs")]
+def test_an_untracked_secret_is_sent_only_by_its_own_name() -> None:
+    key = '{"private_key": "-----BEGIN PRIVATE KEY-----made up"}'
+    secrets = {".env": "", "conf/.env.local": "", "id_rsa": "", "a.pem": "", "account.json": key}
+    write(secrets | {".env.example": "", "tests/fixture.key": ""})
+    git("init")
+    git("add", "tests")
+    assert relative(listed().files) == {".env.example", "tests/fixture.key"}
+    assert relative(listed("conf").secrets) == {*secrets}
+    assert relative(listed(".env").secrets) == {*secrets} - {".env"}
+    assert ".env" in relative(listed(".env").files)
 
 
-def test_the_home_folder_and_outer_paths_are_refused(monkeypatch) -> None:
-    with pytest.raises(ConfigError, match="inside the working folder"):
-        find_workspace(["python"], [Path("..")])
-    monkeypatch.setenv("HOME", os.getcwd())
-    with pytest.raises(ConfigError, match="Run it in your project's folder"):
-        find_workspace(["python"], [])
+def test_an_outer_link_is_followed_under_the_projects_patterns_and_an_inner_one_is_kept() -> None:
+    outer = dict.fromkeys(
+        ["../big/x", "../set/x", "../set/a.pt", "../set/raw/y", "../set/.env"], ""
+    )
+    write(outer | {".gitignore": "data/\n*.pt\nraw/\n", "private.pt": "", "sub/a": ""})
+    links = {"data": "../big", "set": "../set", "best": "private.pt", "sub/loop": ".."}
+    for link, target in (links | {"broken": "nowhere", "up": ".."}).items():
+        os.symlink(target, link)
+    listing = listed()
+    assert relative(listing.files) == {".gitignore", "sub/a", "set/x"}
+    assert relative(listing.links) == {"best", "sub/loop"}
+    assert "data/x" in relative(listed("data").files)
 
 
-@pytest.mark.parametrize("text", ["", "a,,b", "-oProxyCommand=x", "a b", "a:22", "a,a", "a;b"])
-def test_a_wrong_list_of_hosts_is_refused(text) -> None:
-    with pytest.raises(ConfigError, match="--hosts"):
-        parse_hosts(text)
+def test_a_repository_that_git_cannot_read_is_refused() -> None:
+    write({".git": "gitdir: nowhere\n"})
+    with pytest.raises(ConfigError, match="git says: not a git repository"):
+        listed()

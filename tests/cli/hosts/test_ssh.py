@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 
@@ -36,6 +37,16 @@ for step, batch in enumerate(torch.utils.data.DataLoader(x, 24), 1):
     time.sleep(0.01 * len(batch) * Path(HELD).exists())
 torch.save(model.weight.detach(), "model.pt")
 """
+PREPARE = """
+import pathlib, sys
+cache = pathlib.Path("data/deep/labels")
+if not cache.exists():
+    cache.parent.mkdir(parents=True, exist_ok=True)
+    cache.write_text(sys.argv[2])
+for name in (sys.argv[1], FIXED):
+    with open(name, "a") as file:
+        print(cache.read_text(), file=file)
+"""
 RUN = ("thinwire", "run", "--sync", "gradients", "--hosts")
 ODD_WORDS = ["two words", "it's", '"quoted"', "$HOME", "`id`", "a\nb", "", "--listen", "ü*"]
 
@@ -69,7 +80,9 @@ def test_one_terminal_starts_interrupts_and_restarts_an_edited_job(lan) -> None:
     started = lan.start(*command, WIDTH="$3")
     assert "sending 2 files" in line_with("sending", started.stdout)
     line_with("step 6 with 8", started.stdout)
-    assert "training, at step" in ended(lan.start("thinwire", "status"))
+    assert re.search(
+        r"(?s)training, at step.*\npc2 +training", ended(lan.start("thinwire", "status"))
+    )
     assert "another command with --hosts" in ended(lan.start(*command), 2)
     assert not any("tw1-" in line for line in lan.commands())
     os.killpg(started.pid, signal.SIGINT)
@@ -82,8 +95,8 @@ def test_one_terminal_starts_interrupts_and_restarts_an_edited_job(lan) -> None:
     (lan.folder / "held").unlink()
     (lan.project / "settings.py").write_text("RATE = 0.02\nSTEPS = 20\n")
     output = ended(lan.start(*command, WIDTH="$3"))
-    assert "a new experiment starts" in output.partition("starting the command")[0]
-    assert "train.py" not in output.partition("starting the command")[0]
+    assert "a new experiment starts" in output.partition("step 1 with")[0]
+    assert "train.py" not in output.partition("\n")[0]
     assert "all 3 machines have saved the same model, from step 20 of 20" in output
     assert lan.commands() == []
     logs = [file.read_text() for file in (lan.project / "thinwire-logs").glob("*.log")]
@@ -122,16 +135,50 @@ def test_an_interrupted_run_continues_with_other_hosts(lan, hosts) -> None:
     assert_model_of_one_machine(lan, ["pc3"])
 
 
-def test_a_host_that_fails_is_named_and_the_desk_trains_on(lan) -> None:
+def test_the_command_stops_if_no_host_takes_a_step_and_says_little_once_they_do(lan) -> None:
     (lan.project / ".gitignore").write_text("*.csv\n")
     (lan.project / "labels.csv").touch()
+    (lan.folder / "pc2" / ".bashrc").write_text("exec sh\n")
+    settings = (
+        "import os\nassert os.path.exists('labels.csv'), 'no labels'\nRATE = 0.01\nSTEPS = 20\n"
+    )
+    (lan.project / "settings.py").write_text(settings)
+    command = (*RUN, "pc2,pc3", "python", "train.py")
+    output = ended(lan.start(*command), 2)
+    assert "step 1" not in output
+    assert output.endswith("pc2: AssertionError: no labels. The hosts may need --send labels.csv\n")
+    output = ended(lan.start(*command[:-2], "--send", "labels.csv", *command[-2:]))
+    said = [line for line in output.splitlines() if not line.startswith("step ")]
+    assert len(said) <= 5, output
+    assert not re.search(r"fail|machine \d", output), output
+    assert_model_of_one_machine(lan)
+
+
+def test_a_host_runs_the_desks_package_on_its_inputs_and_writes_no_shared_file(lan) -> None:
+    disk = lan.folder / "disk"
+    for folder in (disk / "fixed", lan.project / "src", lan.project / "data"):
+        folder.mkdir(parents=True)
+    (lan.project / ".gitignore").write_text("data/\n")
+    (lan.project / "src" / "lab.py").write_text(PREPARE.replace("FIXED", repr(f"{disk}/fixed/a")))
+    (lan.project / "go.sh").write_text('python -c "import lab" "$1" "$LABEL"\n')
+    command = (*RUN, "pc2", "sh", "go.sh", f"{disk}/named")
+    ended(lan.start(*command, PYTHONPATH="src", LABEL="old"))
+    assert (disk / "named").read_text() == (disk / "fixed" / "a").read_text() == "old\n"
+    # The user deletes the cache, and a run alone makes it again.
+    (lan.project / "data" / "deep" / "labels").unlink()
+    ended(lan.start("sh", "go.sh", "alone", PYTHONPATH="src", LABEL="new"))
+    ended(lan.start(*RUN[:2], "--fresh", *command[2:], PYTHONPATH="src", LABEL="new"))
+    assert (lan.copy_on("pc2") / "data" / "deep" / "labels").read_text() == "new"
+
+
+def test_a_host_with_other_data_is_refused_by_the_files_name(lan) -> None:
+    for name, value in (("desk", 0), ("pc2", 1)):
+        torch.save(torch.full((4,), value), lan.folder / name / "labels.pt")
     with (lan.project / "settings.py").open("a") as file:
-        file.write("open('labels.csv').close()\n")
-    output = ended(lan.start(*RUN, "pc2", "python", "train.py"))
-    before, _, after = output.partition("step 1 with 24")
-    assert "[pc2] FileNotFoundError" in before
-    assert "add --send labels.csv" in before
-    assert "step 200 with 24" in after
+        file.write("import pathlib, torch\ntorch.load(pathlib.Path.home() / 'labels.pt')\n")
+    (lan.folder / "held").touch()
+    output = ended(lan.start(*RUN, "pc2", "python", "train.py"), 2)
+    assert f"labels.pt has other content. Update {lan.folder}/pc2/labels.pt on that host" in output
 
 
 def test_hosts_end_when_the_desk_is_killed(lan) -> None:

@@ -201,6 +201,14 @@ PATCHES = {
             "sync.common.held_output:_patch sync.common.held_output:_mark_printed_lines",
         ),
         Patch(
+            "on a machine of `--hosts`, and in `thinwire plan`: `wandb.init`, MLflow's choice of a "
+            "server, the uploads of `huggingface_hub`, and `push_to_hub` of transformers",
+            "leave reports and uploads to the user's own machine",
+            "script.libraries.trackers:silence_wandb script.libraries.trackers:silence_mlflow "
+            "script.libraries.trackers:skip_hub_uploads "
+            "script.libraries.trackers:skip_model_pushes",
+        ),
+        Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
             "run rounds, and save the global model",
             "base.private_apis.deepspeed:around script.libraries.deepspeed.engine:take_step "

@@ -31,7 +31,7 @@ NO_PATCHES = {
     "base.platforms.posix_tree:_wait_until_readable", "base.platforms.windows:lock",
     "base.platforms.windows_tree:run", "base.platforms.linux:limit_retransmissions",
     "transport.listener.stream:prepare", "transport.listener.login:_context",
-    "transport.listener.login:_credentials",
+    "transport.listener.login:_credentials", "base.log:_name_machines", "base.platforms.overlay:",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 

@@ -13,8 +13,9 @@ import signal
 import subprocess
 import sys
 import tarfile
+import tempfile
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO
 
@@ -22,8 +23,11 @@ import psutil
 
 from thinwire.base.files import NoLocks, lock
 from thinwire.base.platforms import native
+from thinwire.base.platforms.overlay import can_cover, covered_command
 from thinwire.cli.hosts.messages import (
+    Contents,
     Echo,
+    Environment,
     Failure,
     Greeting,
     Inventory,
@@ -36,6 +40,8 @@ from thinwire.cli.hosts.messages import (
     write_message,
 )
 from thinwire.cli.hosts.mirror import Mirror
+from thinwire.cli.hosts.paths import outermost
+from thinwire.cli.hosts.variables import without_trackers
 from thinwire.version import __version__
 
 KILL_TIMEOUT = 30.0
@@ -56,12 +62,22 @@ def host_agent() -> int:
     if not isinstance(survey, Survey):
         return 0
     try:
-        mirror = Mirror(survey.folder, survey.files)
-        with mirror.sibling(".lock").open("a+") as lock_file:
-            _take_lock(lock_file)
-            os.chdir(mirror.folder)
-            start = _prepare(mirror, survey, requests, answers)
-            return 0 if start is None else _run(program, start, requests)
+        mirror = Mirror(survey.folder, Contents(*survey.contents))
+        with ExitStack() as stack:
+            _take_lock(stack.enter_context(mirror.sibling(".lock").open("a+")))
+            scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="thinwire-")))
+            (mirror.folder / survey.working_folder).mkdir(parents=True, exist_ok=True)
+            os.chdir(mirror.folder / survey.working_folder)
+            # The other machine writes to the folders that it shares, so this one must not.
+            shared = [Path(probe).parent for probe in survey.probes if os.path.exists(probe)]
+            covered = [folder for folder in shared if _can_cover(folder, mirror, scratch)]
+            uncovered = [str(folder) for folder in shared if folder not in covered]
+            write_message(answers, _inventory(mirror, survey, uncovered))
+            if (start := _prepare(mirror, requests, answers)) is None:
+                return 0
+            overlays = outermost(folder.resolve() for folder in covered)
+            command = covered_command([str(program), *start.arguments], overlays, scratch)
+            return _run(command, _variables(Environment(*start.environment), scratch), requests)
     except (OSError, tarfile.TarError) as error:
         with suppress(OSError):
             write_message(answers, Failure(str(error)))
@@ -80,22 +96,31 @@ def _take_lock(file: IO[str]) -> None:
     print(os.getpid(), file=file, flush=True)
 
 
-def _prepare(
-    mirror: Mirror, survey: Survey, requests: IO[bytes], answers: IO[bytes]
-) -> Start | None:
-    """Answers all messages before `Start`; returns None if the connection ends instead."""
-    missing = [path for path in survey.paths if not os.path.exists(path)]
+def _can_cover(folder: Path, mirror: Mirror, scratch: Path) -> bool:
+    has_copy = mirror.folder.resolve().is_relative_to(folder.resolve())
+    return not has_copy and can_cover(folder.resolve(), scratch)
+
+
+def _inventory(mirror: Mirror, survey: Survey, shared_folders: list[str]) -> Inventory:
+    missing = [path for path in survey.paths if not _has_content(Path(path).expanduser())]
     has_program = not survey.program or shutil.which(survey.program) is not None
-    inventory = Inventory(
-        str(mirror.folder), mirror.wanted(), mirror.unlisted_paths(), missing, has_program
-    )
-    write_message(answers, inventory)
+    unlisted = mirror.unlisted_paths()
+    folder = str(mirror.folder)
+    return Inventory(folder, mirror.wanted(), unlisted, missing, has_program, shared_folders)
+
+
+def _has_content(path: Path) -> bool:
+    return path.is_file() or any(files for _, _, files in os.walk(path, followlinks=True))
+
+
+def _prepare(mirror: Mirror, requests: IO[bytes], answers: IO[bytes]) -> Start | None:
+    """Answers all messages before `Start`; returns None if the connection ends instead."""
     while True:
         request = read_message(requests)
         if isinstance(request, Transfer):
-            old_folder = mirror.set_aside(request.removed_paths)
-            mirror.receive(requests)
-            write_message(answers, Ready(str(old_folder)))
+            mirror.set_aside(request.outdated_paths)
+            mirror.receive(requests, request.equal_files)
+            write_message(answers, Ready())
         elif isinstance(request, Echo):
             requests.read(request.size)
             write_message(answers, Echo(request.answer_size), os.urandom(request.answer_size))
@@ -103,13 +128,23 @@ def _prepare(
             return request if isinstance(request, Start) else None
 
 
-def _run(program: Path, start: Start, requests: IO[bytes]) -> int:
+def _variables(environment: Environment, scratch: Path) -> dict[str, str]:
+    """Returns all environment variables of the command."""
+    merged = {**environment.defaults, **os.environ, **environment.values}
+    variables = {name: value for name, value in merged.items() if value is not None}
+    # PYTHONPATH comes before an editable installation, which leads to another copy of the project.
+    folders = [*map(os.path.abspath, environment.import_folders), os.environ.get("PYTHONPATH")]
+    if python_path := os.pathsep.join(filter(None, folders)):
+        variables["PYTHONPATH"] = python_path
+    variables["PWD"] = os.getcwd()
+    variables["PYTHONUNBUFFERED"] = "1"
+    return without_trackers(variables, scratch)
+
+
+def _run(words: list[str], variables: dict[str, str], requests: IO[bytes]) -> int:
     """Runs the command, and returns its exit code as a shell would."""
     command = native.start_apart(
-        [str(program), *start.arguments],
-        env={**os.environ, "PYTHONUNBUFFERED": "1", **start.variables},
-        stdin=subprocess.DEVNULL,
-        stderr=subprocess.STDOUT,
+        words, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT
     )
     threading.Thread(target=_follow, args=(requests, command), daemon=True).start()
     try:

@@ -1,207 +1,174 @@
-"""Chooses the files, paths and variables that a machine of `--hosts` needs to run a command.
+"""Lists the files, folders and links that a machine of `--hosts` gets.
 
-Such a *host* gets a copy of the working folder, without what .gitignore excludes.
+That is what git tracks, and whatever else its exclude lists leave. Of the untracked paths,
+environments, runs and secrets stay behind.
 """
 
 from __future__ import annotations
 
-import hashlib
-import os
 import re
-import socket
 import stat
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import pairwise
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 
-from pathspec import GitIgnoreSpec
-
-from thinwire.base.text import brief
-from thinwire.cli.hosts.messages import Stamp, Survey
-from thinwire.cli.listener_key import KEY_FILE
-from thinwire.coordination.machine.inputs import variables_in
-from thinwire.coordination.machine.local_settings import is_local_setting
-from thinwire.errors import ConfigError
+from thinwire.cli.hosts.git import Repository, repository_of
+from thinwire.cli.hosts.messages import Stamp
+from thinwire.cli.hosts.mirror import is_environment
+from thinwire.cli.hosts.paths import is_within
+from thinwire.coordination.machine.inputs import has_output_name
 
 LOGS = "thinwire-logs"
 """The folder with each host's output."""
-SKIPPED_NAMES = (".git", ".hg", ".ssh", "__pycache__", "node_modules", LOGS)
-SKIPPED_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
-"""A folder with one of these entries is an environment, a cache or a run."""
-_OUTPUT = re.compile(
-    r"(?<![a-z])(o|out(put)?(s|dir)?|save\w*|log\w*|cache|report|te?mp|results?|runs?)(?![a-z])",
+_SECRET_NAME = re.compile(
+    r"\.env(?!.*\.(example|sample|template|dist)$)([._-].*)?|.*\.env|\.envrc"
+    r"|\.(netrc|pypirc|npmrc|git-credentials|ssh|aws|kaggle|gnupg)|kaggle\.json"
+    r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|.*\.(pem|key|ppk|p12|pfx)",
     re.IGNORECASE,
 )
-"""Matches an option, or a folder without one, that names a place to which the script writes."""
-_SECRET = re.compile(
-    r"TOKEN(?!S|IZ)|KEY|AUTH|CRED|PASS(?!ES)|SECRET|WEBHOOK|DSN|URI(?![A-RT-Z])", re.IGNORECASE
-)
-"""Matches the name of a variable that may hold a secret, but not NUM_PASSES or EVAL_DURING_RUN."""
-Rules = Sequence[tuple[Path, GitIgnoreSpec]]
-"""The patterns of each .gitignore file that applies, with its folder, from the outermost on."""
+KEY_SIZES = range(40, 1 << 14)
+"""A file with one of these sizes in bytes is searched for a private key."""
 
 
-class Workspace(NamedTuple):
-    """The inputs with which a host runs a command as this machine does.
+@dataclass
+class Listing:
+    """The paths to send, and those that stay behind. All are absolute.
 
-    Args:
-        command: the command, without the path of this machine's Python environment.
-        files: the size and time of each file to send, by its path in the working folder.
-        paths: the paths that the command names, and that are not sent.
-        variables: the environment variables that the sent sources read.
+    Attributes:
+        files: the stamp of each file.
+        folders: the folders, of which some are empty.
+        links: the target of each link that leads to another place in the project.
+        ignored: the outermost paths that git excludes.
+        secrets: the untracked paths that seem to hold a password or a private key.
     """
 
-    command: Sequence[str]
-    files: Mapping[str, Stamp]
-    paths: Sequence[str]
-    variables: Mapping[str, str]
+    files: dict[Path, Stamp] = field(default_factory=dict)
+    folders: set[Path] = field(default_factory=set)
+    links: dict[Path, Path] = field(default_factory=dict)
+    ignored: set[Path] = field(default_factory=set)
+    secrets: set[Path] = field(default_factory=set)
 
-    def survey(self, login: str) -> Survey:
-        """Returns the `Survey` for a host. Hosts that share a home folder get separate copies."""
-        working_folder = Path.cwd()
-        identity = os.fsencode(f"{socket.gethostname()} {working_folder} {login}")
-        folder = f"{working_folder.name}-{hashlib.sha256(identity).hexdigest()[:8]}"
-        program = self.command[0]
-        is_sent = Path(program).as_posix() in self.files
-        return Survey(folder, self.files, self.paths, "" if is_sent else program)
+    def add_project(self, folder: Path, entered: tuple[Path, ...] = ()) -> None:
+        """Adds what git would commit of a folder, with its submodules and its linked folders.
 
+        Args:
+            folder: the folder.
+            entered: the real paths of the projects whose links or submodules have led here.
+        """
+        entered = (*entered, folder.resolve())
+        self.folders.add(folder)
+        with repository_of(folder) as repository:
+            tracked = {folder / name for name in repository.tracked()}
+            untracked = self._untracked(folder, repository, tracked)
+            for path in sorted(tracked | untracked):
+                if not path.is_dir() or self._is_inner_link(path, entered[0]):
+                    self._add_file(path, entered[0])
+                elif not path.is_symlink():  # A submodule, or another repository.
+                    self.add_project(path, entered)
+                elif not any(project.is_relative_to(path.resolve()) for project in entered):
+                    self._add_linked_folder(folder, repository, path, entered)
 
-def find_workspace(command: Sequence[str], included: Sequence[Path]) -> Workspace:
-    """Returns the `Workspace` of a command; `included` has the values of `--send`.
+    def add_all(self, path: Path, entered: tuple[Path, ...] = ()) -> None:
+        """Adds a file, or all of a folder except for its environments and secrets."""
+        self.secrets.discard(path)
+        self.ignored.discard(path)
+        self.links.pop(path, None)
+        if not path.is_dir():
+            self._add_file(path, project=None)
+        elif path.resolve() not in entered:
+            self.folders.add(path)
+            for child in self._without_secrets(_children(path)):
+                self.add_all(child, (*entered, path.resolve()))
 
-    Raises:
-        ConfigError: the working folder contains the home folder, or lacks an included path.
-    """
-    working_folder = Path.cwd()
-    if Path.home().is_relative_to(working_folder):
-        raise ConfigError(
-            f"--hosts would send all of {working_folder}. Run it in your project's folder"
-        )
-    files = dict(_walk(working_folder, _rules_above(working_folder), ()))
-    for path in map(Path, map(os.path.abspath, included)):
-        if not (path.is_relative_to(working_folder) and path.exists()):
-            raise ConfigError(
-                f"--send {brief(str(path))}: name a file or a folder inside the working folder, "
-                "or a link there that leads to it"
-            )
-        files |= _walk(path, None, ())
-    names = {path.relative_to(working_folder).as_posix(): stamp for path, stamp in files.items()}
-    words = [_portable_program(command[0]), *command[1:]]
-    words = [_relative_word(word) for word in words]
-    unsent = (path for path in _named_inputs(words) if not any(map(_is_at(path), names)))
-    read = variables_in(path for path in files if path.suffix == ".py")
-    variables = {name: os.environ[name] for name in read if _is_shared_variable(name)}
-    return Workspace(words, names, list(unsent), variables)
+    def _untracked(self, folder: Path, repository: Repository, tracked: set[Path]) -> set[Path]:
+        """Returns the untracked files, links and repositories to send, and adds the folders."""
+        found = set()
+        level = [folder]
+        while level:
+            children = [path for parent in level for path in _children(parent)]
+            names = _names_of((path for path in children if path not in tracked), folder)
+            ignored = {names[name] for name in repository.ignored([*names])}
+            self.ignored |= ignored
+            # A script may save into an ignored folder without creating it.
+            self.folders.update(filter(_is_for_output, ignored))
+            level = []
+            for path in self._without_secrets(p for p in names.values() if p not in ignored):
+                if path.is_dir() and not path.is_symlink() and not (path / ".git").exists():
+                    self.folders.add(path)
+                    level.append(path)
+                else:
+                    found.add(path)
+        return found
 
+    def _without_secrets(self, paths: Iterable[Path]) -> list[Path]:
+        others = []
+        for path in paths:
+            if path not in self.files and _is_secret(path):
+                self.secrets.add(path)
+            else:
+                others.append(path)
+        return others
 
-def _relative_word(word: str) -> str:
-    """Makes an absolute path inside the working folder relative, so it names the host's copy."""
-    option, equals, value = word.rpartition("=")
-    is_of_windows = os.sep != "/" and os.sep in value and os.path.exists(value)
-    path = Path(os.path.abspath(value))
-    if (os.path.isabs(value) or is_of_windows) and path.is_relative_to(Path.cwd()):
-        relative = path.relative_to(Path.cwd()).as_posix()
-        return f"{option}{equals}./{relative}"
-    return word
+    def _add_linked_folder(
+        self, folder: Path, repository: Repository, link: Path, entered: tuple[Path, ...]
+    ) -> None:
+        """Adds a link's outer folder as if it lay in the project, under the project's excludes."""
+        name = link.relative_to(folder).as_posix()
+        with repository.through_link(name) as excludes:
+            if excludes.ignored([name]):
+                self.ignored.add(link)
+                return
+            linked = Listing()
+            linked.add_project(link, entered)
+            names = _names_of([*linked.files, *linked.folders], folder)
+            ignored = {names[name] for name in excludes.ignored([*names])}
+        # The pattern `raw/` matches only what is below that folder, which `excludes` lacks.
+        self.files |= {path: stamp for path, stamp in linked.files.items() if path not in ignored}
+        self.folders |= linked.folders - ignored
+        self.secrets |= linked.secrets
+        self.ignored |= linked.ignored
 
+    def _add_file(self, path: Path, project: Path | None) -> None:
+        if project is not None and self._is_inner_link(path, project):
+            self.links[path] = path.resolve()
+            return
+        with suppress(OSError):  # The file is deleted, or the link is broken.
+            status = path.stat()
+            if stat.S_ISREG(status.st_mode):
+                self.files[path] = (status.st_size, status.st_mtime_ns)
 
-def _named_inputs(words: Sequence[str]) -> Iterator[str]:
-    """Yields the files and the folders with content that a command's arguments name."""
-    for previous, word in pairwise(words):
-        name, _, value = word.rpartition("=")
-        # The option of `--name=value`, or of `--name value`; "" for a positional argument.
-        option = name or (previous if previous.startswith("-") and "=" not in previous else "")
-        with suppress(OSError, ValueError):
-            is_file = os.path.isfile(value)
-            # The working folder and its parents, such as ".", do not count as inputs.
-            is_folder = os.path.isdir(value) and not Path.cwd().is_relative_to(
-                Path(value).resolve()
-            )
-            is_output = _OUTPUT.search(option or ("" if is_file else value))
-            if not is_output and (is_file or (is_folder and os.listdir(value))):
-                yield Path(os.path.normpath(value)).as_posix()
-
-
-def _is_at(path: str) -> Callable[[str], bool]:
-    """Returns a test of whether a name is this path, or lies below it."""
-    return lambda name: name == path or name.startswith(f"{path}/")
-
-
-def _portable_program(program: str) -> str:
-    """Returns only the name of a program that is in this machine's Python environment."""
-    path = Path(os.path.abspath(program))
-    is_installed = os.sep in program and path.parent == Path(sys.executable).parent
-    return path.name.removesuffix(".exe") if is_installed else program
-
-
-def _is_shared_variable(name: str) -> bool:
-    value = os.environ.get(name)
-    if _SECRET.search(name):
-        return False
-    # Variables such as HOME, PATH and USER describe a machine.
-    is_of_system = name in ("USER", "LOGNAME", "TERM", "DISPLAY", "LANG") or name.endswith("PATH")
-    return value is not None and not (
-        is_of_system or is_local_setting(name) or os.path.isabs(value)
-    )
-
-
-def _rules_above(folder: Path) -> Rules:
-    """Returns the rules of the folders between a repository's root and `folder`."""
-    for depth, root in enumerate([folder, *folder.parents]):
-        if (root / ".git").exists():
-            above = reversed(folder.parents[:depth])
-            rules = [rule for parent in above for rule in _rules_in(parent)]
-            # A project in an ignored folder, such as scratch/, is no part of that repository.
-            return () if _is_ignored(folder, True, rules) else rules
-    return ()
+    @staticmethod
+    def _is_inner_link(path: Path, project: Path) -> bool:
+        return path.is_symlink() and path.exists() and is_within(path.resolve(), [project])
 
 
-def _rules_in(folder: Path) -> Rules:
+def _names_of(paths: Iterable[Path], folder: Path) -> dict[str, Path]:
+    """Returns each path below a folder by its name for git."""
+    start = len(folder.parts)
+    return {"/".join(path.parts[start:]): path for path in paths}
+
+
+def _children(folder: Path) -> list[Path]:
+    """Returns a folder's entries, except for environments, runs and logs."""
+    with suppress(PermissionError):
+        paths = sorted(folder.iterdir())
+        return [path for path in paths if path.name != LOGS and not is_environment(path)]
+    return []
+
+
+def _is_for_output(path: Path) -> bool:
+    """Returns whether a path is a folder that is empty, or has the name of an output."""
+    return path.is_dir() and (has_output_name(path) or not _children(path))
+
+
+def _is_secret(path: Path) -> bool:
+    if _SECRET_NAME.fullmatch(path.name):
+        return True
     with suppress(OSError):
-        text = (folder / ".gitignore").read_text("utf-8-sig", "surrogateescape")
-        return [(folder, GitIgnoreSpec.from_lines(text.splitlines()))]
-    return ()
-
-
-def _is_ignored(path: Path, is_folder: bool, rules: Rules) -> bool:
-    for folder, patterns in reversed(rules):  # The innermost .gitignore with a match decides.
-        name = path.relative_to(folder).as_posix() + ("/" if is_folder else "")
-        if (is_ignored := patterns.check_file(name).include) is not None:
-            return is_ignored
+        # A link to a secret is one, too. This also finds a cloud account's JSON file.
+        if path.is_symlink() and _SECRET_NAME.fullmatch(path.resolve().name):
+            return True
+        is_small = path.stat().st_size in KEY_SIZES and path.is_file()
+        return is_small and path.suffix != ".py" and b"PRIVATE KEY-----" in path.read_bytes()
     return False
-
-
-def _walk(
-    path: Path, rules: Rules | None, parents: tuple[tuple[int, int], ...]
-) -> Iterator[tuple[Path, Stamp]]:
-    """Yields the files at or below a path, and follows links.
-
-    Args:
-        path: a file or a folder.
-        rules: the rules that apply to the path; None to ignore all .gitignore files.
-        parents: the device and inode of each folder that the walk is in, to detect a loop. It is
-            empty for the top path, which is never ignored or skipped.
-    """
-    try:
-        status = path.stat()
-    except OSError:  # The link is broken, or the file was temporary.
-        return
-    is_folder = stat.S_ISDIR(status.st_mode)
-    if parents and _is_ignored(path, is_folder, rules or ()):
-        return
-    if stat.S_ISREG(status.st_mode):
-        yield path, (status.st_size, status.st_mtime_ns)
-    identity = (status.st_dev, status.st_ino)
-    if not is_folder or identity in parents or not os.access(path, os.R_OK):
-        return
-    names = sorted(os.listdir(path))
-    if parents and any(marker in names for marker in SKIPPED_MARKERS):
-        return
-    if rules is not None:
-        rules = [*rules, *_rules_in(path)]
-    for name in names:
-        if name not in SKIPPED_NAMES and not name.startswith("thinwire-run-"):
-            yield from _walk(path / name, rules, (*parents, identity))

@@ -20,10 +20,11 @@ from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.base.units import format_size
 from thinwire.cli.addresses import WILDCARD_HOSTS
-from thinwire.cli.hosts.files import LOGS, Workspace
+from thinwire.cli.hosts.files import LOGS
 from thinwire.cli.hosts.messages import Start
 from thinwire.cli.hosts.remote import SSH_FAILED, LoginRefused, RemoteHost
 from thinwire.cli.hosts.ssh import HostName
+from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.join.shutdown import SAVE_TIMEOUT
 from thinwire.cli.signals import Interrupted
 from thinwire.errors import ConfigError
@@ -84,7 +85,15 @@ class Hosts:
             remote.is_quiet = True
             remote.disconnect()
         self._threads.shutdown()
+        for remote in self.remotes[: len(self.runs)]:
+            with suppress(OSError):
+                remote.log_file.touch()  # `RemoteHost` reads the time of this end from its log.
         os.close(self._lock)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the hosts were told to stop, or are expected to end."""
+        return self._is_stopping.is_set()
 
     def prepare(self) -> None:
         """Connects to all hosts, and sends them their files.
@@ -114,11 +123,7 @@ class Hosts:
             remote.connect(may_ask=True)  # One at a time, so that the prompts do not mix.
 
     def _send_files(self) -> None:
-        if self.workspace.variables:
-            LOG.info("the hosts get the variables %s", ", ".join(self.workspace.variables))
-        for remote in self.remotes:
-            if remote.inventory.wanted:
-                LOG.info("%s", _transfer_in_words(remote, self.workspace))
+        LOG.info("%s", _transfer_in_words(self.remotes, self.workspace))
         sent = Counter[RemoteHost]()
 
         def count(remote: RemoteHost, size: int) -> None:
@@ -148,11 +153,15 @@ class Hosts:
             while reconnects and code in (SSH_FAILED, 128 + 15, 128 + 9):  # SIGTERM, SIGKILL.
                 if self._is_stopping.wait(RECONNECT_INTERVAL):
                     break
-                with suppress(ConfigError):
+                try:
                     remote.connect()
-                    if not self._is_stopping.is_set():
-                        remote.show("connected again")
-                        code = remote.run(start, log)
+                except ConfigError as error:
+                    reason = str(error).removeprefix(f"{remote.name.login}: ")
+                    remote.show_problem(f"cannot connect again yet: {reason}")
+                    continue
+                if not self._is_stopping.is_set():
+                    remote.show("connected again")
+                    code = remote.run(start, log)
         return code
 
     def interrupt(self) -> None:
@@ -187,18 +196,27 @@ def _forwarding(tunnel: Address, listen: Address) -> str:
     return f"{tunnel.target}:{listener.target}"
 
 
-def _transfer_in_words(remote: RemoteHost, workspace: Workspace) -> str:
-    wanted = remote.inventory.wanted
+def _transfer_in_words(remotes: Sequence[RemoteHost], workspace: Workspace) -> str:
+    """Describes the files that any host lacks, and names the secrets that stay behind."""
+    paths = {path for remote in remotes for path in remote.lacking_files.values()}
     sizes = Counter[str]()
-    for name in wanted:
-        top, slash, _ = name.partition("/")
-        sizes[top + slash] += workspace.files[name][0]  # A stamp is (size, time).
-    names = [one_line(name) for name, _ in sizes.most_common(3)]
-    if len(sizes) > 3:
-        names.append("...")
-    files = f"{len(wanted):,} file{'s' if len(wanted) > 1 else ''}"
-    place = f"{remote.name.login}:{one_line(remote.inventory.folder)}"
-    return f"sending {files} ({format_size(remote.wanted_bytes)}: {', '.join(names)}) to {place}"
+    for path in paths:
+        top, slash, _ = os.path.relpath(path).removeprefix(f"..{os.sep}").partition(os.sep)
+        sizes[top + slash] += workspace.listing.files[path][0]  # A stamp is (size, time).
+    logins = ", ".join(remote.name.login for remote in remotes)
+    text = f"the files on {logins} are up to date"
+    if paths:
+        files = f"{len(paths):,} file{'s' if len(paths) > 1 else ''}"
+        largest = _first_of([name for name, _ in sizes.most_common()])
+        text = f"sending {files} ({format_size(sizes.total())}: {largest}) to {logins}"
+    text += f". The hosts' output goes to {LOGS}"
+    if withheld := sorted(map(os.path.relpath, workspace.listing.secrets)):
+        text += f". These may hold secrets, and need --send: {_first_of(withheld)}"
+    return text
+
+
+def _first_of(names: Sequence[str]) -> str:
+    return ", ".join([*map(one_line, names[:3]), *(["..."] if len(names) > 3 else [])])
 
 
 def _show_progress(

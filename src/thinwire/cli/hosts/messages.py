@@ -1,5 +1,6 @@
 """The messages between `RemoteHost` and its agent: one line of JSON each, in this order.
 
+    shell    `LoggedIn`
     agent    `Greeting`
     here     `Survey`
     agent    `Inventory`
@@ -25,6 +26,10 @@ Stamp = Sequence[int]
 """A file's size, and its time in nanoseconds."""
 
 
+class LoggedIn(NamedTuple):
+    """Says that the host's shell runs commands. The agent may still take a while to start."""
+
+
 class Greeting(NamedTuple):
     """The agent's version, and the path of its `thinwire`. This message must never change."""
 
@@ -32,20 +37,38 @@ class Greeting(NamedTuple):
     program: str
 
 
+class Contents(NamedTuple):
+    """What a host's copy must have. Each path is relative to the copy.
+
+    Args:
+        files: the `Stamp` of each file.
+        folders: the folders.
+        links: the target of each link.
+    """
+
+    files: Mapping[str, Stamp]
+    folders: Sequence[str]
+    links: Mapping[str, str]
+
+
 class Survey(NamedTuple):
     """Asks for the files and paths that a host lacks.
 
     Args:
-        folder: the name of the host's copy of the working folder.
-        files: the `Stamp` of each file that the copy must have.
+        folder: the name of the host's copy.
+        working_folder: the folder in the copy in which the command runs.
+        contents: the `Contents` of the copy.
         paths: other paths that must exist on the host.
-        program: the command's program, which must be found on the host; "" if it is in `files`.
+        program: the command's program, which must be found on the host; "" if it is sent.
+        probes: temporary files of this machine. A host that sees one shares its folder.
     """
 
     folder: str
-    files: Mapping[str, Stamp]
+    working_folder: str
+    contents: Contents
     paths: Sequence[str]
     program: str
+    probes: Sequence[str]
 
 
 class Inventory(NamedTuple):
@@ -53,29 +76,31 @@ class Inventory(NamedTuple):
 
     Args:
         folder: the absolute path of the copy.
-        wanted: the files that the copy lacks, or that have another stamp there.
+        wanted: the files that the copy lacks, or that have another stamp there. Each has the digest
+            of the host's file, if that may be equal; otherwise "".
         unlisted_paths: paths in the copy that the survey has not listed.
         missing: the survey's `paths` that do not exist.
         has_program: whether the program was found.
+        shared_folders: the folders of the probes that the host's command could write to.
     """
 
     folder: str
-    wanted: Sequence[str]
+    wanted: Mapping[str, str]
     unlisted_paths: Sequence[str]
     missing: Sequence[str]
     has_program: bool
+    shared_folders: Sequence[str]
 
 
 class Transfer(NamedTuple):
-    """Announces the wanted files. The host must set aside `removed_paths`."""
+    """Announces the wanted files other than `equal_files`, and the paths to set aside."""
 
-    removed_paths: Sequence[str]
+    outdated_paths: Sequence[str]
+    equal_files: Sequence[str]
 
 
 class Ready(NamedTuple):
-    """Confirms a `Transfer`. `old_folder` now has its removed paths."""
-
-    old_folder: str
+    """Confirms a `Transfer`."""
 
 
 class Echo(NamedTuple):
@@ -85,11 +110,29 @@ class Echo(NamedTuple):
     answer_size: int = 0
 
 
+class Environment(NamedTuple):
+    """The changes to a host's environment variables.
+
+    Args:
+        values: the variables to set; None for one that must not be set.
+        defaults: the variables to set unless the host has them, such as the folder of a dataset.
+        import_folders: the folders to put first on PYTHONPATH, from the working folder.
+    """
+
+    values: Mapping[str, str | None]
+    defaults: Mapping[str, str]
+    import_folders: Sequence[str]
+
+    def adding(self, values: Mapping[str, str]) -> Environment:
+        """Returns this environment with further values."""
+        return self._replace(values={**self.values, **values})
+
+
 class Start(NamedTuple):
-    """The arguments of `thinwire`, and the environment variables to add."""
+    """The arguments of `thinwire`, and its `Environment`."""
 
     arguments: Sequence[str]
-    variables: Mapping[str, str]
+    environment: Environment
 
 
 class Stop(NamedTuple):
@@ -102,20 +145,28 @@ class Failure(NamedTuple):
     reason: str
 
 
-Message = Greeting | Survey | Inventory | Transfer | Ready | Echo | Start | Stop | Failure
+Message = (
+    LoggedIn | Greeting | Survey | Inventory | Transfer | Ready | Echo | Start | Stop | Failure
+)
 _KINDS = {kind.__name__: kind for kind in Message.__args__}
+
+
+def line_of(message: Message) -> bytes:
+    """Returns a message's line, without its end."""
+    return MARK + json.dumps([type(message).__name__, *message]).encode()
 
 
 def write_message(stream: IO[bytes], message: Message, data: bytes = b"") -> None:
     """Sends a message, and the bytes that follow it."""
-    stream.write(MARK + json.dumps([type(message).__name__, *message]).encode() + b"\n" + data)
+    stream.write(line_of(message) + b"\n" + data)
     stream.flush()
 
 
 def read_message(stream: IO[bytes]) -> Message | None:
     """Returns the next message, and skips whatever precedes it; None at the end of the stream."""
     for line in stream:
-        if text := line.partition(MARK)[2]:
+        # A shell's prompt may precede a message, and its code, which quotes one, may be echoed.
+        if (text := line.partition(MARK)[2]) and text.rstrip().endswith(b"]"):
             kind, *fields = json.loads(text)
             message: Message = _KINDS[kind](*fields)
             return message

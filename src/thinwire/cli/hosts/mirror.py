@@ -1,109 +1,166 @@
 """A host's copy of the working folder. It deletes nothing, and writes nothing outside itself.
 
     ~/thinwire-hosts/NAME/          the copy, in which the command runs
-    ~/thinwire-hosts/NAME.sent      the files that it has received
-    ~/thinwire-hosts/NAME.old/      what the user has removed from the original since
+    ~/thinwire-hosts/NAME.old/      what the user has removed from the original, or changed there
     ~/thinwire-hosts/NAME.lock      the ID of the agent that uses the copy
 
-A script's output folder is mirrored in the same way. If the user removes `out` in order to train
-from the start, the host's script must not resume from its own `out`.
+What a script has written is mirrored, too. If the user removes `out` in order to train from the
+start, or a cache in order to prepare the data again, the host's script must not find its own.
 """
 
 from __future__ import annotations
 
-import json
+import hashlib
 import os
 import shutil
 import tarfile
-import tempfile
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import IO
 
-from thinwire.cli.hosts.messages import Stamp
+from thinwire.cli.hosts.messages import Contents, Stamp
+from thinwire.cli.listener_key import KEY_FILE
+from thinwire.coordination.machine.inputs import HOST_COPIES
 
-ROOT = "thinwire-hosts"
+INCOMING = ".thinwire-incoming"
+"""The folder of a copy that has the file which is arriving."""
+ENVIRONMENT_NAMES = (".git", ".hg", "__pycache__", "node_modules")
+ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
+"""A folder with one of these entries is a Python environment, a tool's cache or a run."""
+MIN_COMPARED_BYTES = 1 << 20
+"""A file of this size is compared by content before it is sent again with another time."""
+
+
+def is_environment(path: Path) -> bool:
+    """Returns whether a path belongs to one machine's tools or runs, and not to the project."""
+    if path.name in ENVIRONMENT_NAMES or path.name.startswith("thinwire-run-"):
+        return True
+    return path.is_dir() and any(os.path.exists(path / name) for name in ENVIRONMENT_MARKERS)
+
+
+def digest_of(file: Path) -> str:
+    """Returns a hash of a file's content; "" if it cannot be read."""
+    hasher = hashlib.sha256()
+    with suppress(OSError), file.open("rb") as stream:
+        while data := stream.read(1 << 20):
+            hasher.update(data)
+        return hasher.hexdigest()
+    return ""
 
 
 class Mirror:
     """The copy with a given name.
 
     agent.py reports `wanted` and `unlisted_paths` to the machine that has the original. With the
-    answer, it calls `set_aside` for the paths that the original lacks, and then `receive`.
+    answer, it calls `set_aside` for the paths that are outdated, and then `receive`.
 
     Args:
         name: the name of its folder.
-        files: the stamp of each file that it must have: its size, and its time in nanoseconds.
+        contents: what it must have.
     """
 
-    def __init__(self, name: str, files: Mapping[str, Stamp]) -> None:
-        self.folder = Path.home() / ROOT / name
+    def __init__(self, name: str, contents: Contents) -> None:
+        self.folder = Path.home() / HOST_COPIES / name
         self.folder.mkdir(0o700, parents=True, exist_ok=True)
-        self._files = files
+        self._contents = contents
 
     def sibling(self, suffix: str) -> Path:
         """Returns the path of a file that belongs to the copy, but is not in it."""
         return self.folder.with_name(self.folder.name + suffix)
 
-    def wanted(self) -> list[str]:
-        """Returns the files that must be sent."""
-        return [name for name, stamp in self._files.items() if self._read_stamp(name) != [*stamp]]
+    def wanted(self) -> dict[str, str]:
+        """Returns the files whose stamp differs, each with its digest if it may be equal; or ""."""
+        digests = {}
+        for name, stamp in self._contents.files.items():
+            own = self._read_stamp(name)
+            if own != [*stamp]:
+                may_be_equal = own[:1] == [stamp[0]] and stamp[0] >= MIN_COMPARED_BYTES
+                digests[name] = digest_of(self.folder / name) if may_be_equal else ""
+        return digests
 
     def _read_stamp(self, name: str) -> Stamp:
         with suppress(OSError):
-            status = (self.folder / name).stat()
+            status = (self.folder / name).lstat()
             return [status.st_size, status.st_mtime_ns]
         return []
 
     def unlisted_paths(self) -> list[str]:
-        """Returns the files that were sent before, and the upper two levels of any other output."""
-        names: set[str] = set()
-        with suppress(OSError, ValueError):
-            names.update(json.loads(self.sibling(".sent").read_bytes()))
-        for entry in self.folder.glob("[!._]*"):  # This skips hidden names, and __pycache__.
-            if not entry.is_symlink():  # The user has linked the host's own data here.
-                paths = [entry, *entry.glob("[!._]*")]
-                names.update(path.relative_to(self.folder).as_posix() for path in paths)
-        return sorted(names - self._files.keys())
+        """Returns the paths that are not among the contents; a folder comes before its entries."""
+        files, folders, links = self._contents
+        listed = {*files, *folders, *links}
+        return [name for name in self._walk(self.folder) if name not in listed]
 
-    def set_aside(self, names: Sequence[str]) -> Path:
-        """Moves paths out of the copy, and returns the folder that has them."""
-        old_folder = self.sibling(".old") / time.strftime("%Y-%m-%d-%H%M%S")
+    def _walk(self, folder: Path) -> Iterator[str]:
+        for path in sorted(folder.iterdir()):
+            if path.name == INCOMING or is_environment(path) or self._is_own_link(path):
+                continue
+            yield path.relative_to(self.folder).as_posix()
+            if path.is_dir() and not path.is_symlink():
+                yield from self._walk(path)
+
+    def _is_own_link(self, path: Path) -> bool:
+        """Returns whether the user has linked data of the host into the copy at this path."""
+        return path.is_symlink() and not path.resolve().is_relative_to(self.folder.resolve())
+
+    def set_aside(self, names: Sequence[str]) -> None:
+        """Moves paths out of the copy, into a folder that is named after the time."""
+        old_folder = self.sibling(".old") / datetime.now().strftime("%Y-%m-%d-%H%M%S.%f")
         for name in names:
             path = self.folder / name
             if os.path.lexists(path) and self._is_inside(path):
                 (old_folder / name).parent.mkdir(parents=True, exist_ok=True)
                 path.replace(old_folder / name)
-        return old_folder
 
-    def receive(self, stream: IO[bytes]) -> None:
-        """Unpacks a tar archive of wanted files."""
-        self.sibling(".sent").write_text(json.dumps([*self._files]))
-        with tarfile.open(fileobj=stream, mode="r|") as archive:
-            for member in archive:
-                path = self.folder / member.name
-                if not self._is_inside(path):
-                    raise OSError(
-                        f"{path} lies behind a link. Remove the link, or add that folder to "
-                        ".gitignore"
-                    )
-                content = archive.extractfile(member)
-                assert content is not None
-                _, time_ns = self._files[member.name]
-                self._write(path, content, member.mode, time_ns)
+    def receive(self, stream: IO[bytes], equal_files: Sequence[str]) -> None:
+        """Creates the folders and links, and unpacks a tar archive of the wanted files.
+
+        `equal_files` are the wanted files that lack only their time.
+        """
+        files, folders, links = self._contents
+        for name in folders:
+            if not self._is_own_link(self.folder / name) and self._is_inside(self.folder / name):
+                self._make_room(name, is_folder=True)
+                (self.folder / name).mkdir(parents=True, exist_ok=True)
+        for name in equal_files:
+            os.utime(self.folder / name, ns=(files[name][1], files[name][1]))
+        part = self.folder / INCOMING / "part"
+        shutil.rmtree(part.parent, ignore_errors=True)  # A power cut may have left it.
+        part.parent.mkdir()
+        try:
+            with tarfile.open(fileobj=stream, mode="r|") as archive:
+                for member in archive:
+                    content = archive.extractfile(member)
+                    assert content is not None
+                    with part.open("wb") as file:
+                        shutil.copyfileobj(content, file)
+                    part.chmod(member.mode & 0o777)
+                    _, time_ns = files[member.name]
+                    os.utime(part, ns=(time_ns, time_ns))
+                    self._replace(member.name, part)
+            for name, target in links.items():
+                part.symlink_to(os.path.relpath(self.folder / target, (self.folder / name).parent))
+                self._replace(name, part)
+        finally:
+            shutil.rmtree(part.parent)
+
+    def _replace(self, name: str, part: Path) -> None:
+        # A transfer may end at any point, and an earlier file may be a link to the user's file.
+        path = self.folder / name
+        if not self._is_inside(path):
+            raise OSError(
+                f"{path} lies behind a link. Remove the link, or add that folder to .gitignore"
+            )
+        self._make_room(name, is_folder=False)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        part.replace(path)
+
+    def _make_room(self, name: str, is_folder: bool) -> None:
+        """Sets aside a file that has become a folder, or a folder that has become a file."""
+        path = self.folder / name
+        if is_folder != (path.is_dir() and not path.is_symlink()):
+            self.set_aside([name])
 
     def _is_inside(self, path: Path) -> bool:
         return path.parent.resolve().is_relative_to(self.folder.resolve())
-
-    def _write(self, path: Path, content: IO[bytes], mode: int, time_ns: int) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        # A transfer may end at any point, and an earlier file may be a link to the user's file.
-        with tempfile.TemporaryDirectory(prefix=".thinwire-", dir=path.parent) as folder:
-            part = Path(folder, "part")
-            with part.open("wb") as file:
-                shutil.copyfileobj(content, file)
-            part.chmod(mode & 0o777)
-            os.utime(part, ns=(time_ns, time_ns))
-            part.replace(path)

@@ -10,19 +10,23 @@ import tarfile
 import tempfile
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import IO, TypeVar
 
+from thinwire.base.command import started_machines
+from thinwire.base.log import with_host_names
 from thinwire.base.platforms import native
 from thinwire.base.text import brief, one_line
-from thinwire.cli.hosts.files import LOGS, Workspace
+from thinwire.cli.hosts.files import LOGS
 from thinwire.cli.hosts.messages import (
     Echo,
     Failure,
     Greeting,
     Inventory,
+    LoggedIn,
     Message,
     Ready,
     Start,
@@ -31,13 +35,17 @@ from thinwire.cli.hosts.messages import (
     read_message,
     write_message,
 )
-from thinwire.cli.hosts.ssh import NOT_FOUND, HostName, ssh_command
-from thinwire.cli.shells import quoted
+from thinwire.cli.hosts.mirror import digest_of
+from thinwire.cli.hosts.paths import NamedPath, is_of_system, nearest_folder
+from thinwire.cli.hosts.ssh import NOT_FOUND, HostName, remote_command, ssh_command
+from thinwire.cli.hosts.workspace import Workspace
 from thinwire.errors import ConfigError
 from thinwire.version import __version__
 
 SSH_FAILED = 255
 """The exit code by which `ssh` reports an error of its own."""
+LOGIN_TIMEOUT = 20.0
+"""Seconds within which a host's shell must run a command, unless `ssh` may ask the user."""
 MAX_LINE = 1 << 16
 MAX_SHOWN = 50
 """At most this many different errors and warnings of one host are shown."""
@@ -49,7 +57,7 @@ _PROBLEM = re.compile(
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
-Answer = TypeVar("Answer", Greeting, Inventory, Ready, Echo)
+Answer = TypeVar("Answer", LoggedIn, Greeting, Inventory, Ready, Echo)
 
 
 class LoginRefused(ConfigError):
@@ -69,15 +77,19 @@ class RemoteHost:
 
     Attributes:
         inventory: what the host lacks, after `connect`.
+        lacking_files: the path of each file to send, by its name in the host's copy.
+        last_problem: the last error or warning that the host's command has printed.
         is_quiet: whether the host's errors and warnings are only written to its log.
     """
 
     inventory: Inventory
+    lacking_files: dict[str, Path]
 
     def __init__(self, name: HostName, workspace: Workspace, tunnel: str = "") -> None:
         self.name = name
         self.log_file = Path(LOGS, re.sub(r"[^\w@.-]", "_", name.login) + ".log")
         self.is_quiet = False
+        self.last_problem = ""
         self._workspace = workspace
         self._tunnel = tunnel
         self._ssh: subprocess.Popen[bytes] | None = None
@@ -110,23 +122,66 @@ class RemoteHost:
             raise ConfigError(
                 f"--hosts cannot run ssh: {error.strerror}. Install OpenSSH"
             ) from None
+        self._await_login(may_ask)
         greeting = self._answer(Greeting)
         if greeting.version != __version__:
             raise self._other_release(f"{greeting.version} in {greeting.program}")
-        self._send(self._workspace.survey(self.name.login))
-        self.inventory = self._answer(Inventory)
-        if not self.inventory.has_program:
-            program = brief(self._workspace.command[0])
-            folder = Path(greeting.program).parent
-            raise self._error(f"{program} is neither in {folder} nor on the PATH. Install it there")
-        if self.inventory.missing:
-            path = self.inventory.missing[0]
-            raise self._error(f"{brief(path)} does not exist there. {self._how_to_provide(path)}")
+        with _probes(self._workspace.outer_paths) as probes:
+            self._send(self._workspace.survey(self.name.login, probes))
+            self.inventory = self._answer(Inventory)
+        self._check_inventory(Path(greeting.program).parent)
+        path_of = self._workspace.layout.path_of
+        self.lacking_files = {
+            name: path_of(name)
+            for name, digest in self.inventory.wanted.items()
+            if not digest or digest != digest_of(path_of(name))
+        }
 
-    def _how_to_provide(self, path: str) -> str:
-        if os.path.isabs(path):
-            return "Copy it to that path, or link it into the working folder"
-        return f"It is not sent, since it is ignored: add --send {quoted(path)}"
+    def _await_login(self, may_ask: bool) -> None:
+        """Returns when the host's shell has begun to run the agent's command."""
+        ssh = self._ssh
+        assert ssh is not None
+        assert ssh.stdin is not None
+        # A .bashrc may replace the shell with one that reads its input instead. The agent skips it.
+        with suppress(OSError):
+            ssh.stdin.write(f"{remote_command(self.name)}\n".encode())
+            ssh.stdin.flush()
+        timer = threading.Timer(LOGIN_TIMEOUT, ssh.terminate)
+        timer.daemon = True
+        if not may_ask:
+            timer.start()
+        start_time = time.monotonic()
+        try:
+            self._answer(LoggedIn)
+        except ConfigError:
+            if may_ask or time.monotonic() - start_time < LOGIN_TIMEOUT:
+                raise
+            raise self._error(
+                f"its shell has run no command within {LOGIN_TIMEOUT:g} s. Make sure that "
+                f"`ssh {self.name.login} true` ends. A .bashrc must start other programs only in "
+                "an interactive shell"
+            ) from None
+        finally:
+            timer.cancel()
+
+    def _check_inventory(self, program_folder: Path) -> None:
+        inventory = self.inventory
+        workspace = self._workspace
+        if not inventory.has_program:
+            raise self._error(
+                f"{brief(workspace.command[0])} is neither in {program_folder} nor on the PATH. "
+                "Install it there"
+            )
+        for path in inventory.missing:
+            raise self._error(
+                f"{brief(path)} does not exist there. {workspace.how_to_provide(path)}"
+            )
+        for named in workspace.outer_paths:
+            if named.is_output and str(nearest_folder(named.path)) in inventory.shared_folders:
+                raise self._error(
+                    f"it shares a disk with this machine, so both would write {brief(named.text)}, "
+                    f"which {named.origin} names. Make that path relative, or an argument"
+                )
 
     def _other_release(self, found: str) -> ConfigError:
         return self._error(
@@ -137,20 +192,19 @@ class RemoteHost:
     @property
     def wanted_bytes(self) -> int:
         """The size of the files that the host lacks."""
-        return sum(self._workspace.files[name][0] for name in self.inventory.wanted)
+        files = self._workspace.listing.files
+        return sum(files[path][0] for path in self.lacking_files.values())  # The stamp's size.
 
     def send_files(self, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         """Brings the host's folder up to date. `on_bytes` is told the size of each sent piece."""
         assert self._ssh is not None
         assert self._ssh.stdin is not None
-        removed_paths = [
-            name for name in self.inventory.unlisted_paths if not os.path.lexists(name)
-        ]
-        self._send(Transfer(removed_paths))
+        equal_files = [name for name in self.inventory.wanted if name not in self.lacking_files]
+        self._send(Transfer(self._outdated_paths(), equal_files))
         try:
             with tarfile.open(fileobj=self._ssh.stdin, mode="w|", dereference=True) as archive:
-                for name in self.inventory.wanted:
-                    with open(name, "rb") as file:
+                for name, path in self.lacking_files.items():
+                    with path.open("rb") as file:
                         member = archive.gettarinfo(arcname=name, fileobj=file)
                         archive.addfile(member, _CountedReader(file, on_bytes))
             self._ssh.stdin.flush()
@@ -158,12 +212,21 @@ class RemoteHost:
             pass  # The agent's answer, or the end of `ssh`, says why.
         except OSError as error:
             raise self._error(f"a file cannot be sent ({error}). Add it to .gitignore") from None
-        ready = self._answer(Ready)
-        if removed_paths:
-            suffix = f" and {len(removed_paths) - 1} more" if len(removed_paths) > 1 else ""
-            self.show(
-                f"not on this machine, so moved to {ready.old_folder}: {removed_paths[0]}{suffix}"
-            )
+        self._answer(Ready)
+
+    def _outdated_paths(self) -> list[str]:
+        """Returns the host's unsent paths that this machine has removed, or has changed alone.
+
+        Both machines' scripts write such files, as with a cache. They can be equal only if this
+        machine's is no newer than the last command with that host, whose end its log records.
+        """
+        last_end = self.log_file.stat().st_mtime if self.log_file.exists() else 0.0
+        outdated = []
+        for name in self.inventory.unlisted_paths:
+            path = self._workspace.layout.path_of(name)
+            if not os.path.exists(path) or (path.is_file() and path.stat().st_ctime > last_end):
+                outdated.append(name)
+        return outdated
 
     def time_echo(self, size: int, answer_size: int) -> float:
         """Returns the seconds in which so many bytes travel to the host, and others back."""
@@ -239,20 +302,23 @@ class RemoteHost:
             log.write(line)
             # A progress bar ends with a carriage return.
             text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
+            if (machines := started_machines()) is not None:
+                text = with_host_names(text, machines.names)
             last_line = text or last_line
             if _PROBLEM.match(text) and not text.endswith(_OF_WHOLE_RUN):
-                self._show_problem(text)
+                self.show_problem(text)
         code = ssh.wait()
         if code == SSH_FAILED:
             last_line = self._last_error()
             log.write(f"{last_line}\n".encode())
         if code and not self.is_quiet:
-            self._show_problem(last_line)
+            self.show_problem(last_line)
             event = "the connection is lost" if code == SSH_FAILED else f"exit code {code}"
             self.show(f"{event}. The host's whole output is in {self.log_file}")
         return code
 
-    def _show_problem(self, text: str) -> None:
+    def show_problem(self, text: str) -> None:
+        """Prints a line about this host, unless it was printed before, or the host is quiet."""
         if (
             self.is_quiet
             or not text
@@ -261,9 +327,11 @@ class RemoteHost:
         ):
             return
         self._shown_lines.add(text)
+        self.last_problem = text
         self.show(text)
         if (missing := _MISSING_FILE.search(text)) and os.path.exists(missing[1]):
-            self.show(f"{missing[1]} exists only here. {self._how_to_provide(missing[1])}")
+            advice = self._workspace.how_to_provide(missing[1])
+            self.show(f"{missing[1]} exists only here. {advice}")
 
     def stop(self) -> None:
         """Interrupts the host's command. A second call kills it."""
@@ -279,6 +347,19 @@ class RemoteHost:
                 with suppress(OSError):
                     assert stream is not None
                     stream.close()
+
+
+@contextmanager
+def _probes(paths: Sequence[NamedPath]) -> Iterator[list[str]]:
+    """Yields a temporary file in each writable folder of some paths."""
+    folders = dict.fromkeys(nearest_folder(named.path) for named in paths)
+    with ExitStack() as stack:
+        probes = []
+        for folder in filterfalse(is_of_system, folders):
+            with suppress(OSError):
+                probe = tempfile.NamedTemporaryFile(prefix=".thinwire-", dir=folder)  # noqa: SIM115
+                probes.append(stack.enter_context(probe).name)
+        yield probes
 
 
 class _CountedReader:

@@ -9,10 +9,13 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.base.text import brief
+from thinwire.cli.hosts.messages import LoggedIn, line_of
+from thinwire.cli.hosts.variables import parse_env
 from thinwire.errors import ConfigError
 
 AGENT = "host-agent"
@@ -20,8 +23,17 @@ AGENT = "host-agent"
 HOST_TRIAL = "host-trial"
 """The hidden subcommand that runs a trial for `thinwire plan`, and prints its result last."""
 NOT_FOUND = "thinwire-host: not found"
-OPTIONS = ("ConnectTimeout=15", "ServerAliveInterval=5", "ServerAliveCountMax=12")
-"""With these, `ssh` gives up on a host that is switched off, but survives a short outage."""
+OPTIONS = (
+    # `ssh` gives up on a host that is switched off, but survives a short outage.
+    "ConnectTimeout=15",
+    "ServerAliveInterval=5",
+    "ServerAliveCountMax=12",
+    # What the user's configuration has for a terminal session must not run, or end this one.
+    "RemoteCommand=none",
+    "ExitOnForwardFailure=no",
+    # A shared connection is used if it is open. One that began here would outlive the command.
+    "ControlMaster=no",
+)
 CONDA_FOLDERS = ("miniconda3", "anaconda3", "miniforge3", "micromamba", ".conda")
 USUAL_ENVIRONMENTS = ("~/.venv", "~/venv", "~/.local", "/opt/conda", "/venv/main")
 _HOST = re.compile(r"(?P<login>(?:[\w.][\w.@\\-]*@)?\w[\w.-]*)(?::(?P<environment>[~/].*))?")
@@ -60,11 +72,29 @@ def parse_hosts(text: str) -> list[HostName]:
     return hosts
 
 
-def parse_hosts_and_send(hosts: str | None, send: list[Path] | None) -> list[HostName]:
-    """Returns the entries of `--hosts`, if any; raises a ConfigError if only `--send` is given."""
-    if hosts is None and send:
-        raise ConfigError("--send names files for the machines of --hosts; add that option")
-    return [] if hosts is None else parse_hosts(hosts)
+class HostOptions(NamedTuple):
+    """The entries of `--hosts`, the values of `--send`, and the names that `--env` gives."""
+
+    names: Sequence[HostName] = ()
+    included: Sequence[Path] = ()
+    variables: Sequence[str] = ()
+
+    @staticmethod
+    def parse(hosts: str | None, send: list[Path] | None, env: list[str] | None) -> HostOptions:
+        """Parses the three options; raises a ConfigError if one is wrong, or lacks `--hosts`."""
+        if hosts is not None:
+            return HostOptions(parse_hosts(hosts), send or [], parse_env(env or []))
+        if send or env:
+            option = "--send names files" if send else "--env names variables"
+            raise ConfigError(f"{option} for the machines of --hosts; add that option")
+        return HostOptions()
+
+    def words(self) -> list[str]:
+        """Returns the options as a user types them."""
+        logins = (name.login + f":{name.environment}".rstrip(":") for name in self.names)
+        sends = [word for path in self.included for word in ("--send", str(path))]
+        variables = [word for name in self.variables for word in ("--env", name)]
+        return ["--hosts", ",".join(logins), *sends, *variables]
 
 
 def ssh_command(host: HostName, tunnel: str, may_ask: bool) -> list[str]:
@@ -79,8 +109,13 @@ def ssh_command(host: HostName, tunnel: str, may_ask: bool) -> list[str]:
     words = ["ssh", "-T", *(f"-o{option}" for option in options)]
     if tunnel:
         words += ["-R", tunnel]
-    # The user's login shell need not be a POSIX shell.
-    return [*words, "--", host.login, f"exec sh -c {shlex.quote(_script(host))}"]
+    return [*words, "--", host.login, remote_command(host)]
+
+
+def remote_command(host: HostName) -> str:
+    """Returns the line that starts a host's agent, also in a shell that is not a POSIX shell."""
+    greeting = f"echo {shlex.quote(line_of(LoggedIn()).decode())}"
+    return f"exec sh -c {shlex.quote(f'{greeting}; {_script(host)}')}"
 
 
 def _script(host: HostName) -> str:

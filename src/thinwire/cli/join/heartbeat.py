@@ -70,6 +70,7 @@ class Heartbeat:
         peer_port: the HOST:PORT at which other machines can call this one; "" if they cannot.
         restarts: whether the launcher has `--restart`.
         release: the launcher's release of thinwire; "" if it does not tell.
+        name: the machine's name, if `--hosts` has started it; otherwise "".
     """
 
     state: State = "starting"
@@ -117,6 +118,7 @@ class Heartbeat:
     peer_port: str = ""
     restarts: bool = False
     release: str = ""
+    name: str = ""
 
     @property
     def step_of_run(self) -> int:
@@ -176,7 +178,7 @@ class Heartbeat:
         exchange = values.get("exchange", ())
         if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
             values.pop("exchange", None)
-        for name in values.keys() & {"reason", "error", "release"}:
+        for name in values.keys() & {"reason", "error", "release", "name"}:
             values[name] = one_line(values[name], MAX_REASON)
         return Heartbeat(**values)
 

@@ -176,8 +176,12 @@ class PeerPort(Protocol):
 class OtherMachines(Protocol):
     """The machines that a listener starts and stops itself, as with `--hosts`."""
 
-    def start(self) -> None:
-        """Starts them, unless they were started before. The listener's port is open."""
+    def beside(self, command: Command) -> AbstractContextManager[None]:
+        """Starts them, unless they were started before. The listener's command runs in the block.
+
+        Raises:
+            ConfigError: none of them can train, so the listener's command was stopped.
+        """
 
     def interrupt(self) -> None:
         """Passes on a stop signal. A signal handler calls this."""

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from thinwire.base.command import started_machines
 from thinwire.base.log import LOG
 from thinwire.base.platforms import STOP_SIGNALS
 from thinwire.base.text import one_line
@@ -308,8 +309,10 @@ class Launcher:
             numbering=registry.numbering,
             data=registry.data,
         )
+        started = started_machines()
         first_heartbeat = Heartbeat(
-            error=last.error,
+            # The failures of an earlier command with --hosts were shown in its own terminal.
+            error=last.error if started is None or self._futile_starts else "",
             # This machine has had no share of the steps since its last start ended.
             shares=[*last.shares, [last.step_of_run, 0.0]][-RECENT:] if last.share else last.shares,
             run=seed,
@@ -322,6 +325,7 @@ class Launcher:
             reached=last.reached,
             restarts=self._options.restarts,
             release=RELEASE,
+            name="" if started is None else started.names[started.own],
         )
         with self._host.new_command() as command:
             kills = self._hang_kills if self._options.restarts else None
@@ -362,6 +366,9 @@ class Launcher:
         """Claims this machine's number, and returns how many times that number has been started."""
         options = self._options
         if options.numbering == "user" or options.listen is not None:
+            return self._registry.admit(self._machine)
+        if (started := started_machines()) is not None:  # The list of --hosts gives the numbers.
+            self._machine = started.own
             return self._registry.admit(self._machine)
         first = 1 if options.by_port else 0  # A listener is machine 0.
         claim = take_number(self._registry, self._host.claims(seed), first=first)
@@ -462,7 +469,10 @@ class Launcher:
             supervisor.end("stopped", f"by {name}", TIMEOUT_AFTER_SIGNAL)
             raise
         except ConfigError:
-            supervisor.end("failed", "its command cannot be started", timing.TAKEOVER_TIMEOUT)
+            reason = "its command cannot be started"
+            if command.channel.is_stopping():
+                reason = "the machines of --hosts cannot train"
+            supervisor.end("failed", reason, timing.TAKEOVER_TIMEOUT)
             raise
         self._stopped_by = command.stopped_by
         if supervisor.restart_reason and not self._stopped_by:

@@ -13,7 +13,7 @@ import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -54,6 +54,7 @@ from thinwire.cli.join.shutdown import SAVE_TIMEOUT
 from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire.cli.reach import find_listener
 from thinwire.cli.shells import for_any_machine, quoted
+from thinwire.coordination.machine import trial
 from thinwire.coordination.machine.channel import RESTART, FolderChannel, Status
 from thinwire.transport.listener import open_place
 from thinwire.transport.listener.address import SCHEME, Address
@@ -292,10 +293,10 @@ class RealHost:
         options = self._options.as_admitted(admission)
         machine = options.machine
         total = "" if options.is_elastic else f" of {options.machines}"
+        if self.others is not None or trial.VARIABLE in os.environ:  # Nobody else is to join.
+            return
         LOG.info("this is machine %d%s, and the run is kept in %s", machine, total, self._place)
-        if self.others is not None:
-            self.others.start()
-        elif options.listen is not None and options.machines > 1:
+        if options.listen is not None and options.machines > 1:
             self._invite(options, options.listen)
             if hint := why_unreachable(options.listen):
                 LOG.info("%s", hint)
@@ -358,6 +359,11 @@ class _RealCommand:
 
     def run(self, admission: Admission) -> int:
         self._host.greet(admission)
+        others = self._host.others
+        with nullcontext() if others is None else others.beside(self):
+            return self._run(admission)
+
+    def _run(self, admission: Admission) -> int:
         environment = self._host.environment(admission, self.channel.folder)
         traffic = self._host.traffic
         self.channel.publish_traffic(*traffic.on_link())

@@ -40,13 +40,17 @@ class PeerLog:
             else:
                 continue
             # The user has caused these stops: with `thinwire stop`, or with a changed command.
-            is_intended = reason in (BY_REQUEST, REPLACES, FOLLOWS)
+            is_known = reason in (BY_REQUEST, REPLACES, FOLLOWS)
+            # A host's own output, which this terminal shows, has the cause of its failure.
+            is_known |= bool(heartbeat.name) and heartbeat.state == "failed"
             is_new = reason != self._logged_reasons.get(machine)
-            if is_new and not is_intended and machine != self._machine:
+            if is_new and not is_known and machine != self._machine:
                 self._logged_reasons[machine] = reason
                 advice = "The same command brings it back"
                 if heartbeat.state == "failed" and not heartbeat.step:
                     advice = "Fix the error on that machine, and then start it again"
+                if heartbeat.name:  # A host cannot be started by itself.
+                    advice = "It returns with --restart, or when the command is run again"
                 log_warning("machine-away", "machine %d %s. %s", machine, event, advice)
 
     def log_outliers(self, heartbeats: Mapping[int, Heartbeat]) -> None:

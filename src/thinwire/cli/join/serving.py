@@ -30,6 +30,7 @@ from thinwire.cli.join.port_keeper import PortKeeper
 from thinwire.cli.join.registry import Registry
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import loading_grpc
+from thinwire.transport.listener.acceptor import accept_at
 from thinwire.transport.listener.address import Address
 
 if TYPE_CHECKING:
@@ -39,6 +40,16 @@ HANDOVER_TIMEOUT = 10.0
 """Seconds within which a listener must release the port and the folder to the next listener."""
 ADDRESS_INTERVAL = 1.0
 """Seconds between two checks that this machine still has the address at which it listens."""
+
+
+def _claim_file(address: Address) -> Path:
+    return Path(tempfile.gettempdir(), f"thinwire-{native.user_number()}-port-{address.port}")
+
+
+def check_free(address: Address) -> None:
+    """Raises a ConfigError if a port cannot be opened, unless a successor would release it."""
+    if not _claim_file(address).exists():
+        accept_at(address, lambda connection: connection.close(), 1).close()
 
 
 class Server:
@@ -65,8 +76,7 @@ class Server:
         self._address = address
         self._key = key
         self._machine = machine
-        claim = f"thinwire-{native.user_number()}-port-{address.port}"
-        self._claim = Path(tempfile.gettempdir(), claim)
+        self._claim = _claim_file(address)
         self._listener: Listener | None = None
         self._follower: Thread | None = None
         self._is_closed = threading.Event()

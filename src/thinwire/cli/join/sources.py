@@ -5,9 +5,9 @@ from __future__ import annotations
 import ast
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 
 SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".toml", ".json")
@@ -31,13 +31,19 @@ def read_source(file: Path) -> bytes | None:
 
 def command_sources(command: list[str]) -> list[bytes]:
     """Returns the contents of the files that a command names, and of their local imports."""
+    return list(find_sources(command).values())
+
+
+def find_sources(command: list[str], import_folders: Sequence[Path] = ()) -> dict[Path, bytes]:
+    """Like `command_sources`, by path. Imports are also looked up in `import_folders`."""
     # Split the arguments, since a shell's command string or `--option=value` is a single argument.
     words = [word for argument in command for word in re.split(r"[\s=;]+", argument)]
     pending: list[tuple[Path, Path]] = []  # Each file, with the folder in which its imports start.
     for option, word in [*pairwise(["", *command]), *pairwise(["", *words])]:
         if option == "-m":
-            files = _module_files(Path(), [*word.split("."), "__main__"])
-            pending += [(file, Path()) for file in files]
+            for folder in (Path(), *import_folders):
+                files = _module_files(folder, [*word.split("."), "__main__"])
+                pending += [(file, Path()) for file in files]
         elif word.endswith(SOURCE_SUFFIXES) and not _OUTPUT_OPTION.fullmatch(option):
             pending.append((Path(word), Path(word).parent))
     sources: dict[Path, bytes] = {}
@@ -47,12 +53,13 @@ def command_sources(command: list[str]) -> list[bytes]:
             continue
         sources[file] = source
         if file.suffix == ".py":
-            pending += [(imported, root) for imported in _imported_files(source, file, root)]
-    return list(sources.values())
+            imported = _imported_files(source, file, [root, *import_folders])
+            pending += [(module, root) for module in imported]
+    return sources
 
 
-def _imported_files(source: bytes, file: Path, root: Path) -> Iterator[Path]:
-    """Yields the files that a module's imports may refer to, if `root` is first on `sys.path`."""
+def _imported_files(source: bytes, file: Path, roots: Sequence[Path]) -> Iterator[Path]:
+    """Yields the files that a module's imports may refer to, if `roots` are on `sys.path`."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python reports these warnings when the script runs.
@@ -61,12 +68,12 @@ def _imported_files(source: bytes, file: Path, root: Path) -> Iterator[Path]:
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            for alias in node.names:
+            for root, alias in product(roots, node.names):
                 yield from _module_files(root, alias.name.split("."))
         elif isinstance(node, ast.ImportFrom) and node.level <= len(file.parents):
-            folder = file.parents[node.level - 1] if node.level else root
+            folders = [file.parents[node.level - 1]] if node.level else roots
             package = node.module.split(".") if node.module else []
-            for alias in node.names:
+            for folder, alias in product(folders, node.names):
                 yield from _module_files(folder, [*package, alias.name])
 
 

@@ -19,7 +19,7 @@ from thinwire.base.files import check_writable
 from thinwire.base.link import Link
 from thinwire.base.text import brief
 from thinwire.base.units import format_size
-from thinwire.cli.hosts.ssh import parse_hosts_and_send
+from thinwire.cli.hosts.ssh import HostOptions
 from thinwire.cli.mesh import group_code, mesh_code, of_ranks
 from thinwire.cli.output import bars, document, write_json
 from thinwire.cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from thinwire.local_steps.simulate.plan import Cost, Job, Overlapped
     from thinwire.local_steps.simulate.plan_auto import AutoPlan
 
-OF_COMMAND = ("command", "hosts", "send", "json")
+OF_COMMAND = ("command", "hosts", "send", "env", "allow_writes", "json")
 """The parameters of a plan that measures a command."""
 
 
@@ -51,6 +51,18 @@ def plan(
         list[Path] | None,
         typer.Option(metavar="PATH", help="With --hosts, also send this ignored file or folder."),
     ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="With --hosts, also pass on this environment variable."),
+    ] = None,
+    allow_writes: Annotated[
+        bool,
+        typer.Option(
+            "--allow-writes",
+            help="Run the command without asking, even if it could change files that the plan "
+            "cannot protect.",
+        ),
+    ] = False,
     params: Annotated[
         str | None,
         typer.Option(
@@ -166,8 +178,8 @@ def plan(
 ) -> None:
     """Estimate the speedup and the traffic of a run before you start it.
 
-    Given your command, this runs it for about a minute and then stops it. It
-    keeps none of the files that the command writes:
+    Given your command, this runs it for about a minute and then stops it. The
+    command works on a private copy of your files:
 
       thinwire plan python train.py
 
@@ -182,8 +194,9 @@ def plan(
       torchrun --nnodes 4 ... -m thinwire.cli plan --measure --params 1.1e9 ...
     """
     check_writable(json)
-    if command or hosts is not None or send:
-        _plan_command(context, command, hosts, send, json)
+    host_options = HostOptions.parse(hosts, send, env)
+    if command or host_options.names or allow_writes:
+        _plan_command(context, command, host_options, allow_writes, json)
         return
     if params is None:
         raise ConfigError(
@@ -234,15 +247,13 @@ def plan(
 def _plan_command(
     context: typer.Context,
     command: list[str] | None,
-    hosts: str | None,
-    send: list[Path] | None,
+    hosts: HostOptions,
+    allows_writes: bool,
     json: Path | None,
 ) -> None:
-    names = parse_hosts_and_send(hosts, send)
     if not command:
-        raise ConfigError(
-            "--hosts needs your command, as in `thinwire plan --hosts pc2 python a.py`"
-        )
+        name = "--hosts" if hosts.names else "--allow-writes"
+        raise ConfigError(f"{name} needs your command after it, such as `python train.py`")
     for option in context.command.params:
         source = context.get_parameter_source(str(option.name))
         if option.name not in OF_COMMAND and source is not None and source.name != "DEFAULT":
@@ -252,7 +263,7 @@ def _plan_command(
             )
     from thinwire.cli.plan.table import plan_command
 
-    plan_command(command, names, send or [], json)
+    plan_command(command, hosts, allows_writes, json)
 
 
 def meeting_place(join: str, measure: bool, cores: int | None) -> RouteKind:

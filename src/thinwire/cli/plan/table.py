@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from contextlib import ExitStack
 from fractions import Fraction
 from pathlib import Path
 
@@ -16,18 +15,15 @@ from typer import echo
 from thinwire.base.link import Link
 from thinwire.base.log import show_log
 from thinwire.base.units import format_rate, format_seconds, format_size
-from thinwire.cli.hosts.files import find_workspace
-from thinwire.cli.hosts.group import Hosts
-from thinwire.cli.hosts.ssh import HostName
-from thinwire.cli.output import bars, document, write_json
+from thinwire.cli.hosts.ssh import HostOptions
+from thinwire.cli.output import document, write_json
 from thinwire.cli.plan.forecasts import LINKS, RunForecast, forecast_run
-from thinwire.cli.plan.trial import MeasuredHost, run_trial, run_trials
+from thinwire.cli.plan.trial import MeasuredHost, measure_command
 from thinwire.cli.shells import command_line
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, TrialResult
 from thinwire.sync.gradients.widths import format_width
 
 WIDTH = 78
-TASK = "timing the command"
 BOTTLENECKS = {
     "link": "the machines wait for each other's gradients",
     "compression": "a step is too short for the work of packing and unpacking its gradient",
@@ -38,18 +34,18 @@ BOTTLENECKS = {
 
 
 def plan_command(
-    command: Sequence[str], names: Sequence[HostName], included: Sequence[Path], json: Path | None
+    command: Sequence[str], hosts: HostOptions, allows_writes: bool, json: Path | None
 ) -> None:
     """Runs trials of a command, and prints its plan.
 
     Args:
         command: the training command.
-        names: the entries of `--hosts`.
-        included: the values of `--send`.
+        hosts: the options for other machines, if any.
+        allows_writes: whether the command may change files that cannot be protected.
         json: a file to which the plan is also written.
     """
     show_log()
-    local_trial, host_trials = _measure(command, names, included)
+    local_trial, host_trials = measure_command(command, hosts, allows_writes)
     rows = _facts(local_trial)
     forecasts: dict[str, dict[str, RunForecast]] = {}
     if not local_trial.why_alone:
@@ -73,27 +69,9 @@ def plan_command(
     if max((each.speedup for row in forecasts.values() for each in row.values()), default=0) <= 1:
         echo("\nTrain this job on one machine.")
     else:
-        logins = ",".join(name.login + f":{name.environment}".rstrip(":") for name in names)
-        sends = [word for path in included for word in ("--send", str(path))]
-        words = ["thinwire", "run", "--hosts", logins or "pc2", *sends, *command]
+        options = hosts.words() if hosts.names else ["--hosts", "pc2"]
+        words = ["thinwire", "run", *options, *command]
         echo(f"\nTo train:  {command_line(words)}")
-
-
-def _measure(
-    command: Sequence[str], names: Sequence[HostName], included: Sequence[Path]
-) -> tuple[TrialResult, list[MeasuredHost]]:
-    with ExitStack() as stack:
-        hosts = None
-        if names:
-            hosts = stack.enter_context(Hosts(names, find_workspace(command, included)))
-            hosts.prepare()
-        progress = stack.enter_context(bars())
-        progress.add(TASK, 0)
-        local_trial, host_trials = (
-            (run_trial(command), []) if hosts is None else run_trials(command, hosts)
-        )
-        progress.finish(TASK, f"stopped after {local_trial.steps:,} steps")
-    return local_trial, host_trials
 
 
 def _of_equal_machines(local_trial: TrialResult) -> dict[str, dict[str, RunForecast]]:

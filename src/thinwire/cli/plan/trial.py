@@ -8,21 +8,30 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import typer
 
+from thinwire.base.text import one_line
 from thinwire.cli.hosts.group import Hosts
 from thinwire.cli.hosts.messages import Start
 from thinwire.cli.hosts.remote import RemoteHost
-from thinwire.cli.hosts.ssh import HOST_TRIAL
+from thinwire.cli.hosts.ssh import HOST_TRIAL, HostOptions
+from thinwire.cli.hosts.variables import without_trackers
+from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.invitation import VARIABLE as INVITATION
+from thinwire.cli.old_runs import shortest
+from thinwire.cli.output import bars
+from thinwire.cli.plan.private_copy import PrivateCopy
+from thinwire.coordination.machine.inputs import is_in_host_copy
 from thinwire.coordination.machine.trial import VARIABLE, TrialResult
 from thinwire.errors import ConfigError
 
+TASK = "timing the command"
+MAX_NAMED = 8
 SHOWN_LINES = 12
 """The number of last lines that are shown of a command that has failed."""
 NO_STEPS = (
@@ -45,25 +54,75 @@ class MeasuredHost(NamedTuple):
     round_trip: float
 
 
-def run_trial(command: Sequence[str]) -> TrialResult:
-    """Runs a trial on this machine; raises a ConfigError if the command fails or takes no steps."""
+def measure_command(
+    command: Sequence[str], options: HostOptions, allows_writes: bool
+) -> tuple[TrialResult, list[MeasuredHost]]:
+    """Runs trials on this machine and on all hosts at once, after timing each host's link.
+
+    Raises:
+        ConfigError: the command fails, takes no steps, or could change the user's files.
+    """
+    with ExitStack() as stack:
+        scratch = stack.enter_context(_scratch_folder())
+        copy = PrivateCopy(command, scratch)
+        if not allows_writes:
+            _ask_about(copy.exposed)
+        hosts = None
+        if options.names:
+            workspace = Workspace(command, options.included, options.variables)
+            hosts = stack.enter_context(Hosts(options.names, workspace))
+            hosts.prepare()
+        progress = stack.enter_context(bars())
+        progress.add(TASK, 0)
+        links = [] if hosts is None else _start_trials(hosts, allows_writes)
+        local_trial = _run_trial(copy, scratch)
+        host_trials = [] if hosts is None else _await_trials(hosts, links)
+        progress.finish(TASK, f"stopped after {local_trial.steps:,} steps")
+    return local_trial, host_trials
+
+
+@contextmanager
+def _scratch_folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
-        result_file = Path(folder, "result")
-        log_file = Path(folder, "log")
-        # Only a launcher lets a script split its steps. This one is private, and stores nothing.
-        place = ["--listen", f"127.0.0.1:{_free_port()}", "--join", str(Path(folder, "run"))]
-        words = [sys.executable, "-m", "thinwire.cli", "run", *place, "--", *command]
-        environment = {**os.environ, VARIABLE: str(result_file), "WANDB_MODE": "disabled"}
-        environment.pop(INVITATION, None)
-        with log_file.open("wb") as log:
-            code = _wait_for(subprocess.Popen(words, env=environment, stdout=log, stderr=log))
-        if code:
-            lines = log_file.read_text(errors="replace").splitlines()
-            print(*lines[-SHOWN_LINES:], sep="\n", file=sys.stderr)
-            raise ConfigError(f"the command has failed with exit code {code}, so there is no plan")
-        if not result_file.exists():
-            raise ConfigError(NO_STEPS)
-        result = TrialResult.read(result_file.read_text())
+        yield Path(folder).resolve()
+
+
+def _ask_about(exposed: Sequence[Path]) -> None:
+    """Raises a ConfigError unless the user agrees that the command may change these paths."""
+    if not exposed:
+        return
+    names = [one_line(shortest(path)) for path in exposed[:MAX_NAMED]]
+    if len(exposed) > MAX_NAMED:
+        names.append(f"and {len(exposed) - MAX_NAMED} more")
+    risk = f"the plan cannot keep the command from changing {', '.join(names)}"
+    if sys.stdin.isatty():
+        print(f"thinwire: {risk}. Run it anyway? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    raise ConfigError(f"{risk}. If the command only reads there, add --allow-writes")
+
+
+def _run_trial(copy: PrivateCopy, scratch: Path) -> TrialResult:
+    result_file = scratch / "result"
+    log_file = scratch / "log"
+    # Only a launcher lets a script split its steps. This one is private, and stores nothing.
+    place = ["--listen", f"127.0.0.1:{_free_port()}", "--join", str(scratch / "run")]
+    words = copy.wrapping(
+        [sys.executable, "-m", "thinwire.cli", "run", *place, "--", *copy.command]
+    )
+    variables = without_trackers({**os.environ, **copy.variables}, scratch)
+    variables[VARIABLE] = str(result_file)
+    variables.pop(INVITATION, None)
+    with log_file.open("wb") as log:
+        launcher = subprocess.Popen(words, cwd=copy.folder, env=variables, stdout=log, stderr=log)
+        code = _wait_for(launcher)
+    if code:
+        lines = log_file.read_text(errors="replace").splitlines()
+        print(*lines[-SHOWN_LINES:], sep="\n", file=sys.stderr)
+        raise ConfigError(f"the command has failed with exit code {code}, so there is no plan")
+    if not result_file.exists():
+        raise ConfigError(NO_STEPS)
+    result = TrialResult.read(result_file.read_text())
     if result.failure:
         raise ConfigError(f"{result.failure}. Plan with --params and --step-time instead")
     return result
@@ -78,31 +137,44 @@ def _wait_for(launcher: subprocess.Popen[bytes]) -> int:
     try:
         return launcher.wait()
     finally:
-        # After Ctrl-C, the launcher must still remove the files that the script has created.
+        # After Ctrl-C, the launcher must still end the script.
         with suppress(subprocess.TimeoutExpired):
             launcher.wait(STOP_TIMEOUT)
         launcher.terminate()
         launcher.wait()
 
 
-def host_trial(command: Annotated[list[str], typer.Argument()]) -> None:
+def host_trial(
+    command: Annotated[list[str], typer.Argument()],
+    allow_writes: Annotated[bool, typer.Option("--allow-writes")] = False,
+) -> None:
     """Run a trial for `thinwire plan --hosts` on this machine."""
-    typer.echo(run_trial(command).text)
+    with _scratch_folder() as scratch:
+        copy = PrivateCopy(command, scratch)
+        if not allow_writes:  # A host's own working folder is a copy already.
+            _ask_about([path for path in copy.exposed if not is_in_host_copy(path)])
+        typer.echo(_run_trial(copy, scratch).text)
 
 
-def run_trials(command: Sequence[str], hosts: Hosts) -> tuple[TrialResult, list[MeasuredHost]]:
-    """Runs trials on this machine and on all hosts at once, after timing each host's link."""
+def _start_trials(hosts: Hosts, allows_writes: bool) -> list[tuple[float, float]]:
+    """Starts a trial on each host, after timing its link. Returns those measurements."""
     links = [_measured_link(remote) for remote in hosts.remotes]
+    flags = ["--allow-writes"] if allows_writes else []
     workspace = hosts.workspace
-    hosts.start(lambda _: Start([HOST_TRIAL, "--", *workspace.command], workspace.variables))
-    local_trial = run_trial(command)
+    start = Start([HOST_TRIAL, *flags, "--", *workspace.command], workspace.environment)
+    hosts.start(lambda _: start)
+    return links
+
+
+def _await_trials(hosts: Hosts, links: Sequence[tuple[float, float]]) -> list[MeasuredHost]:
     measured = []
     for remote, code, link in zip(hosts.remotes, hosts.wait(), links, strict=True):
         if code:
-            raise ConfigError(f"{remote.name.login}: the command has failed, so there is no plan")
+            text = f"{remote.name.login}: the command has failed, so there is no plan"
+            raise ConfigError(hosts.workspace.with_advice(text))
         result = TrialResult.read(remote.log_file.read_text(errors="replace").splitlines()[-1])
         measured.append(MeasuredHost(remote.name.login, result, *link))
-    return local_trial, measured
+    return measured
 
 
 def _measured_link(remote: RemoteHost) -> tuple[float, float]:

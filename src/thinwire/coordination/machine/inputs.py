@@ -27,6 +27,8 @@ import psutil
 from thinwire.coordination.machine.channel import INPUTS, Channel
 from thinwire.coordination.machine.local_settings import is_local_setting
 
+HOST_COPIES = "thinwire-hosts"
+"""The folder in the home of a machine of `--hosts` that has its copies of working folders."""
 MAX_STAMPED = 20_000
 """A folder's stamp covers at most this many of its files, and so do the stamps of all folders."""
 _VARIABLE = re.compile(rb"(?:environ\.get\(|environ\[|getenv\()\s*[\"'](\w+)[\"']")
@@ -35,7 +37,7 @@ _OUTPUT_NAME = re.compile(
     r"(?![a-z])|^thinwire-run-",
     re.IGNORECASE,
 )
-_SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/run", "/lib", "/usr/lib", "/usr/share")
+SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/run", "/lib", "/usr/lib", "/usr/share")
 
 
 class Inputs(NamedTuple):
@@ -151,7 +153,17 @@ def _is_input(file: Path) -> bool:
     """Returns False for what a script or a library keeps for itself, such as a checkpoint."""
     if Path.cwd().is_relative_to(file) or _is_hidden(file):
         return False
-    return not any(map(_OUTPUT_NAME.search, _own_parts(file)))
+    return not has_output_name(file)
+
+
+def has_output_name(file: Path) -> bool:
+    """Returns whether a path, or one of its folders, is named like checkpoints or logs."""
+    return any(map(_OUTPUT_NAME.search, _own_parts(file)))
+
+
+def is_in_host_copy(path: Path) -> bool:
+    """Returns whether `--hosts` keeps a path on this machine up to date."""
+    return path.resolve().is_relative_to((Path.home() / HOST_COPIES).resolve())
 
 
 def is_cache(file: Path) -> bool:
@@ -179,5 +191,5 @@ def _is_of_user(file: str) -> bool:
 def _installed_folders() -> tuple[str, ...]:
     paths = sysconfig.get_paths()
     folders = [paths["stdlib"], paths["platstdlib"], paths["scripts"], *site.getsitepackages()]
-    folders += [str(Path(__file__).parents[2]), *_SYSTEM_FOLDERS]
+    folders += [str(Path(__file__).parents[2]), *SYSTEM_FOLDERS]
     return tuple(folder + os.sep for folder in folders)

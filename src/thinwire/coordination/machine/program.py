@@ -132,9 +132,7 @@ def own_program() -> Program:
         if parsed_bytes <= MAX_PARSED_BYTES:
             checksums.append(checksum_of_content(content, ".py"))
         modules[_file_of_module(name, file)] = " ".join(checksums)
-    named = named_files(sys.argv[1:])
-    paths = {f"the file of {option}": file for option, file in named.items()}
-    paths |= {_portable_name(file): file for file in read_files() if file not in paths.values()}
+    paths = input_files()
     texts = [(name, file) for name, file in paths.items() if file.suffix.lower() in TEXT_SUFFIXES]
     files = {
         name: checksum_of_content(content, file.suffix.lower())
@@ -143,6 +141,12 @@ def own_program() -> Program:
     }
     is_script = hasattr(sys.modules["__main__"], "__file__")  # A notebook kernel's arguments vary.
     return Program(arguments_in(sys.argv[1:] if is_script else []), modules, files)
+
+
+def input_files() -> dict[str, Path]:
+    """Returns this process's inputs other than modules, by names that all machines share."""
+    paths = {f"the file of {option}": file for option, file in named_files(sys.argv[1:]).items()}
+    return paths | {_portable_name(f): f for f in read_files() if f not in paths.values()}
 
 
 def _file_of_module(name: str, file: Path) -> str:
@@ -157,7 +161,7 @@ def _portable_name(file: Path) -> str:
     for folder in (Path(sys.path[0]).absolute(), Path.cwd()):
         if file.is_relative_to(folder):
             return file.relative_to(folder).as_posix()
-    return f".../{file.parent.name}/{file.name}"
+    return f"~/{file.name}" if file.parent == Path.home() else f".../{file.parent.name}/{file.name}"
 
 
 # Arguments.

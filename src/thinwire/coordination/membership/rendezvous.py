@@ -33,6 +33,7 @@ from thinwire.coordination.store.calls import (
     now,
 )
 
+SHAPES = "machines/ranks"
 START_TIMEOUT = 600.0
 """The seconds after which a new run with numbered machines begins without the missing ones."""
 _SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
@@ -83,7 +84,7 @@ def exchange_shapes(
         channel: the channel to the launcher, which knows which machines have failed.
         logs: whether this process logs what it is waiting for.
     """
-    names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
+    names = tuple(f"{SHAPES}/{machine}" for machine in range(identity.machines))
     text = " ".join(map(str, shape)).strip().encode()
 
     def store_shape() -> StoreCoroutine[None]:
@@ -104,8 +105,10 @@ def exchange_shapes(
             yield from store_shape()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
         waited = (yield Pause(next(pauses))) - start_time
-        if identity.awaits_all and (may_come or not identity.skips_failed):
-            start_wait.check(waited, ready=identity.machines - len(missing))
+        ready = identity.machines - len(missing)
+        # If all hosts have failed, this machine's launcher is about to stop it.
+        if identity.awaits_all and (may_come or not identity.skips_failed or ready < 2):
+            start_wait.check(waited, ready)
         elif waited > START_TIMEOUT or not may_come:
             # Begin without them. Their objects get this machine's values, unless they come first.
             for machine in missing:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from thinwire.base.log import LOG
+from thinwire.base.log import routine
 from thinwire.base.units import format_seconds
 from thinwire.base.wait_log import MAX_LINE_INTERVAL
 from thinwire.coordination.membership.waits import FIRST_REMINDER
@@ -40,4 +40,4 @@ class StartWait:
             )
         if waited > self._next_reminder and self._logs:
             self._next_reminder = waited + min(max(waited, REMINDER_INTERVAL), MAX_LINE_INTERVAL)
-            LOG.info("waiting for all %d machines (%d ready)", self._machines, ready)
+            routine("waiting for all %d machines (%d ready)", self._machines, ready)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from thinwire.base.log import LOG
+from thinwire.base.log import LOG, routine
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import FEWER, TRIAL, Plan
@@ -39,13 +39,13 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
         result = f"machines {', '.join(map(str, plan.members))} {division} in the ratio {ratio}"
         if len(active_machines) == 1:
             result = f"machine {active_machines[0]} takes whole steps"
-        LOG.info("%s, so %s", " and ".join(events), result)
+        routine("%s, so %s", " and ".join(events), result)
     elif before.how == TRIAL:
         LOG.info("those steps were no faster, so all machines train on")
     elif plan.shares != before.shares:
         # Here `how` is the source of the speeds, such as "measured"; "typed" means `--speed`.
         source = "given" if plan.how == "typed" else plan.how or "assumed"
-        LOG.info(
+        routine(
             "based on their %s speeds, the machines %s in the ratio %s", source, division, ratio
         )
     new_or_once_active = {*joined, *before.active_machines}

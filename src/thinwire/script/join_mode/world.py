@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import inspect
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import FrameType
@@ -23,6 +24,7 @@ from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
+from thinwire.coordination.machine import trial
 from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
 from thinwire.errors import ConfigError, ThinwireError
@@ -49,7 +51,7 @@ from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
 from thinwire.script.join_mode.stepping.questions import RankQuestions
 from thinwire.script.join_mode.stepping.synchronous import SynchronousStepping
-from thinwire.script.join_mode.trial.steps import Trial, end_trial, held_output
+from thinwire.script.join_mode.trial.steps import Trial, end_trial
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import is_first_rank
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
@@ -127,7 +129,7 @@ class JoinedWorld(World):
                 self.optimizer_registry, channel, self.script_steps
             ).part_begins
         self._trial: Trial | None = None
-        if held_output():
+        if trial.VARIABLE in os.environ and channel is not None:
             self._trial = Trial(data, self._with_reasons, lambda: self.synchronous.session)
         self._optimizers = 0
         self._is_unshared = False
@@ -265,7 +267,8 @@ class JoinedWorld(World):
         splitter = self._data.splitter
         cut = self._data.step_sampler.cut
         cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
-        is_of_script = has_failed() and not isinstance(ending_error(), ThinwireError)
+        has_other_cause = isinstance(ending_error(), KeyboardInterrupt | ThinwireError)
+        is_of_script = has_failed() and not has_other_cause
         if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
             LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
 

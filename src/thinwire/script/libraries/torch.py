@@ -304,9 +304,9 @@ def install_join_mode() -> None:
 
     show_log()
     if trial.VARIABLE in os.environ:
-        from thinwire.script.join_mode.trial.steps import held_output
+        from thinwire.script.join_mode.trial.steps import refuse_connect
 
-        held_output()
+        refuse_connect()
     native.accept_stop()
     ON_CONNECT.append(_Patches.turn_off)
     # The trainings of a hyperparameter search that sets no seed must not all be the same.

@@ -23,6 +23,9 @@ AWAITED = {
     "accelerate.accelerator": "in_accelerate",
 }
 """Maps a module to the function of `thinwire.script.prefix` that runs after its import."""
+if "THINWIRE_UNTRACKED" in os.environ:  # This is `UNTRACKED` of `thinwire.base.command`.
+    TRACKERS = ("wandb", "mlflow", "huggingface_hub.hf_api", "transformers.utils.hub")
+    AWAITED.update(dict.fromkeys(TRACKERS, "in_tracker"))
 LOADER_WORKER = "THINWIRE_LOADER_WORKER"
 """The environment variable that marks a loader's worker. It must match `thinwire.base.command`."""
 MAX_OPENED = 50_000

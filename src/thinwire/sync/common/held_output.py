@@ -64,19 +64,12 @@ class HeldOutput:
     Args:
         is_loading: returns whether a dataset is running, whose files are a cache of its samples.
         listing: lists the paths that the launcher must remove or restore.
-        is_trial: whether `thinwire plan` only times the script. No line of its logs is then kept.
 
     Attributes:
         new_paths: the files and folders that the script has created meanwhile.
     """
 
-    def __init__(
-        self,
-        is_loading: Callable[[], bool],
-        listing: FastForwardListing,
-        is_trial: bool = False,
-    ) -> None:
-        self._is_trial = is_trial
+    def __init__(self, is_loading: Callable[[], bool], listing: FastForwardListing) -> None:
         self._listing = listing
         self.new_paths: set[Path] = set()
         self._is_loading = is_loading
@@ -89,11 +82,10 @@ class HeldOutput:
         self._undo = ExitStack()
         self._divert_open_files()
         self._patch_files()
-        self.patch_libraries()
-        if not is_trial:
-            self._mark_printed_lines()
+        self._patch_libraries()
+        self._mark_printed_lines()
 
-    def patch_libraries(self) -> None:
+    def _patch_libraries(self) -> None:
         """Holds back the output of the libraries that the script has imported so far."""
         if (safetensors := sys.modules.get("safetensors.torch")) is not None:
             self._patch(safetensors, "serialize_file", partial(self._write, "filename"))
@@ -226,10 +218,10 @@ class HeldOutput:
         """
         path = None if "r" in mode or "opener" in kwargs else _output_path(file)
         release: Callable[[IO[Any]], None]
-        if path is None or ("a" in mode and not self._may_divert(path, mode)):
+        if path is None or ("a" in mode and not _is_log(path, mode)):
             return open_file(file, mode, *args, **kwargs)
         if "a" in mode:
-            kwargs["opener"] = lambda *_: _descriptor_of(str(self._held_log(path)), "a+")
+            kwargs["opener"] = lambda *_: _descriptor_of(str(_held_log(path)), "a+")
             release = partial(_switch_to, path, "a+")
         elif "w" in mode and self._is_protected(path) and path.is_file():
             kwargs["opener"] = lambda *_: _open_temporary()
@@ -240,13 +232,6 @@ class HeldOutput:
         opened = open_file(file, mode, *args, **kwargs)
         self._open_files.append((ref(opened), release))
         return opened
-
-    def _may_divert(self, path: Path, mode: str) -> bool:
-        """Returns whether appended data is a log. Otherwise the script may need to read it back."""
-        return self._is_trial or bool(path.suffix and "b" not in mode)
-
-    def _held_log(self, path: Path) -> Path:
-        return Path(os.devnull if self._is_trial else f"{path}{SUFFIX}")
 
     def _start_anew(self, path: Path, file: IO[Any]) -> None:
         """Empties a new log that the script keeps writing, and lets it stay."""
@@ -261,12 +246,12 @@ class HeldOutput:
     def _divert_open_files(self) -> None:
         """Points the logs that are already open at their second files, until `close`."""
         for file, path in _open_logs():
-            if not self._may_divert(path, "a"):
+            if not _is_log(path, "a"):
                 continue
             file.flush()
             descriptor = file.fileno()
             self._undo.callback(_restore, ref(file), os.dup(descriptor))
-            _switch_to(self._held_log(path), "a", file)
+            _switch_to(_held_log(path), "a", file)
 
     # Metrics.
 
@@ -301,6 +286,15 @@ class _LineMarker:
             self._is_at_line_start = line.endswith("\n")
         self._write("".join(lines))
         return len(text)
+
+
+def _is_log(path: Path, mode: str) -> bool:
+    """Returns whether appended data is a log. Otherwise the script may need to read it back."""
+    return bool(path.suffix and "b" not in mode)
+
+
+def _held_log(path: Path) -> Path:
+    return Path(f"{path}{SUFFIX}")
 
 
 def _output_path(file: Any) -> Path | None:

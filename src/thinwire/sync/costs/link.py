@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink
-from thinwire.base.log import LOG
+from thinwire.base.log import routine
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import numbers
 from thinwire.coordination.store.link_probe import probe_link
@@ -184,7 +184,7 @@ def _await_turn() -> StoreCoroutine[str]:
         time = yield Pause(TURN_TIMEOUT / 100)
         if time > log_at:
             log_at = math.inf
-            LOG.info("waiting for other machines to measure their links to the listener")
+            routine("waiting for other machines to measure their links to the listener")
         if time - since[first_ticket] > TURN_TIMEOUT:
             yield Remove((f"{TURNS}/{first_ticket}",))
     return f"{TURNS}/{ticket}"

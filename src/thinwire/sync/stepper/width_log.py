@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
-from thinwire.base.log import LOG
+from thinwire.base.log import LOG, routine
 from thinwire.coordination.machine.channel import CompressionStatus
 from thinwire.sync.gradients.widths import SAFE_BITS
 from thinwire.sync.harm.guard import Guard
@@ -32,7 +32,7 @@ class WidthLog:
         """Records an exchange; `is_step` unless it is a later one of the same step."""
         if not self._logged_bits:
             self._logged_bits = bits
-            LOG.info("the machines take synchronous steps with %g-bit gradients", bits)
+            routine("the machines take synchronous steps with %g-bit gradients", bits)
         self._steps[bits] += 1 if is_step else 0
         self._unread_steps += 1
         if not readings:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
 from thinwire.base.network import is_own
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import Address
 from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, prepare, shut_down
 
 RETRY_INTERVAL = 0.05
@@ -91,6 +93,18 @@ class Acceptor:
                 self._serve(accepted)
             finally:
                 del self._served[accepted]
+
+
+def accept_at(address: Address, serve: Callable[[socket.socket], None], limit: int) -> Acceptor:
+    """Returns an `Acceptor` at an address that the user has chosen, or raises a ConfigError."""
+    try:
+        return Acceptor(address.host, address.port, serve, limit)
+    except (OSError, UnicodeError) as error:
+        reason = str(getattr(error, "strerror", error)).partition(" (")[0]
+        raise ConfigError(
+            f"cannot listen on {address.target}: {reason}. Give a free port, and an address of "
+            "this machine or 0.0.0.0"
+        ) from None
 
 
 def _listen(host: str, port: int) -> list[socket.socket]:

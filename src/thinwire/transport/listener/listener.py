@@ -26,7 +26,7 @@ from thinwire.base.platforms import linux, native
 from thinwire.base.store import FolderStore
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
-from thinwire.transport.listener.acceptor import Acceptor
+from thinwire.transport.listener.acceptor import Acceptor, accept_at
 from thinwire.transport.listener.access import FINGERPRINT, HELLO, PROOF, REPLY, TICKET, Gate
 from thinwire.transport.listener.address import Address
 from thinwire.transport.listener.lanes import Turns, in_turn
@@ -121,14 +121,7 @@ class Listener:
         Raises:
             ConfigError: the address cannot be used.
         """
-        try:
-            acceptor = Acceptor(address.host, address.port, self._switchboard.serve, CONNECTIONS)
-        except (OSError, UnicodeError) as error:
-            reason = str(getattr(error, "strerror", error)).partition(" (")[0]
-            raise ConfigError(
-                f"cannot listen on {address.target}: {reason}. Give a free port, and an "
-                "address of this machine or 0.0.0.0"
-            ) from None
+        acceptor = accept_at(address, self._switchboard.serve, CONNECTIONS)
         self._acceptors.append(acceptor)
         return acceptor.port
 

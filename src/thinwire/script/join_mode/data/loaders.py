@@ -186,7 +186,7 @@ class MachineData:
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
         probes: for each source line whose loader is sharded, a probe of its first dataset.
-        first_digest: the digest of the last batch that was loaded before the first backward pass.
+        first_digest, first_summary: describe the last batch before the first backward pass.
         digests: the digests of the first training batches, until a round sends them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training sweep, by source line.
@@ -254,6 +254,7 @@ class MachineData:
         self.sharded_loaders: dict[str, LoaderRole] = {}
         self.probes: dict[str, Probe] = {}
         self.first_digest = 0
+        self.first_summary: Probe = []
         self.digests: list[int] = []
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}

@@ -48,6 +48,7 @@ from thinwire.script.join_mode.watch.content import (
     order_of_files,
     probe_dataset,
     samples_in,
+    summary_of,
 )
 from thinwire.script.join_mode.watch.generators import IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.join_mode.watch.roles import (
@@ -556,6 +557,7 @@ class LoaderSweep(Iterator[Any]):
         activity.count("fetches")
         if not activity.counts.backward and torch.is_grad_enabled():
             data.first_digest = digest_of(batch)
+            data.first_summary = summary_of(batch)
         self._counts_at_last_fetch = activity.counts
         self._grad_at_last_fetch = torch.is_grad_enabled()
         self._fetches += 1

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
-from thinwire.base.command import command_options
+from thinwire.base.command import command_options, started_machines
 from thinwire.base.log import LOG
 from thinwire.base.platforms import native
 from thinwire.base.text import one_line
@@ -42,6 +42,7 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.first_result import FirstResult, are_equal
+from thinwire.script.join_mode.process.host_inputs import HostInputs
 from thinwire.script.join_mode.watch.advice import SEED_HINT
 from thinwire.script.join_mode.watch.content import Probe, differing_samples
 
@@ -75,6 +76,7 @@ class TrainingRecipe(NamedTuple):
         first_results: the result of this process's first step, if that was this optimizer's. After
             a resume it is followed by the result of step 0, which a newcomer will compute.
         incarnation: identifies the start of the machine's command.
+        inputs: the further facts that a machine of `--hosts` must share.
     """
 
     facts: dict[str, str]
@@ -82,6 +84,7 @@ class TrainingRecipe(NamedTuple):
     program: Program = Program()
     first_results: tuple[FirstResult, ...] = ()
     incarnation: int = 0
+    inputs: HostInputs = HostInputs()
 
     @staticmethod
     def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
@@ -169,6 +172,8 @@ class TrainingRecipe(NamedTuple):
     def advice(self, other: TrainingRecipe, difference: str) -> str:
         """Returns advice on how to fix a `difference`, which it recognizes by its wording."""
         advice = "Give it the same files, arguments and data"
+        if started_machines() is not None:
+            advice = self.inputs.advice(other.inputs)
         if difference.startswith("with the same weights"):
             return OTHER_BEHAVIOR
         if difference.startswith(SHAPE):
@@ -200,6 +205,7 @@ def read_recipe(optimizer: int, machine: int) -> StoreCoroutine[TrainingRecipe |
         return recipe._replace(
             facts=dict(recipe.facts),
             program=Program(*map(dict, recipe.program)),
+            inputs=HostInputs(*recipe.inputs),
             first_results=tuple(FirstResult(*result) for result in recipe.first_results),
         )
     return None
@@ -266,6 +272,8 @@ def _compare(
             f"this machine is refused, since it differs from machine {machine}: {difference}. "
             f"{recipe.advice(other, difference)}"
         )
+    if machine == 0 and (refusal := recipe.inputs.refusal(other.inputs, recipe.probe, other.probe)):
+        raise ConfigError(f"this machine is refused, since it differs from machine 0: {refusal}")
     if arguments:
         warn_once("machines-differ", f"the arguments differ from machine {machine}'s: {arguments}")
     for own in recipe.first_results[:1]:

@@ -13,6 +13,7 @@ from typing import NoReturn
 from torch import nn
 from torch.optim import Optimizer
 
+from thinwire.base.command import started_machines
 from thinwire.base.system import REAL
 from thinwire.coordination.machine.channel import NEW_EXPERIMENT, Channel
 from thinwire.coordination.state.phases import has_rounds
@@ -21,6 +22,7 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.fallback import RESTART_TIMEOUT
 from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult, are_equal
+from thinwire.script.join_mode.process.host_inputs import HostInputs
 from thinwire.script.join_mode.process.machine import own_identity
 from thinwire.script.join_mode.process.optimizer_starts import read_starts
 from thinwire.script.join_mode.process.recipe import (
@@ -80,6 +82,9 @@ class TrainingCheck:
             batch_digest = self._data.first_digest if is_whole else 0  # 0: not comparable.
             result = FirstResult.of(optimizer, models, steps, batch_digest, self.first_loss)
             recipe = recipe._replace(first_results=(result,))
+            if started_machines() is not None and not (steps or number):
+                batch = self._data.first_summary if is_whole else []
+                recipe = recipe._replace(inputs=HostInputs.of(batch))
             earlier = drive(read_recipe(number, identity.machine))
             if not steps and self._data.splits_steps:
                 self._check_same_beginning(_why_other_beginning(recipe, earlier, number), optimizer)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from thinwire.base.log import LOG
+from thinwire.base.log import routine
 from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
@@ -244,7 +244,7 @@ class StepSplitter:
             self._leave_to_one_machine(cut.reason)
         elif cut not in self._logged_cuts and self.applies(cut) and is_first_rank():
             self._logged_cuts.add(cut)
-            LOG.info("the machines split %s", cut.in_words)
+            routine("the machines split %s", cut.in_words)
 
     def _leave_to_one_machine(self, reason: str) -> None:
         """Lets one machine take whole steps, since an elastic run cannot shard its data instead."""

@@ -27,7 +27,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base.command import command_options
 from thinwire.base.device_number import quotient, read_together, scale_of
 from thinwire.base.ending import has_failed
-from thinwire.base.log import LOG
+from thinwire.base.log import LOG, routine
 from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
@@ -719,7 +719,7 @@ class SyncSession:
         elif self._logged_batch_norm or not has_batch_norm:
             return
         self._logged_batch_norm = has_batch_norm
-        LOG.info("%s", differences_to_one_machine(has_batch_norm))
+        routine("%s", differences_to_one_machine(has_batch_norm))
 
     def _count_whole_steps(self, frames: Frames) -> None:
         """Counts consecutive steps that no machine has split, and warns if there are too many."""

@@ -3,8 +3,8 @@
 The script trains alone, but under plans (the machines' shares) that give it only a part of each
 step. A *size* is the fraction of a step that it computes. The sizes take turns, so that a job or a
 machine whose speed drifts affects all of them alike. Then the *rehearsal*, a few whole steps with
-compressed gradients, shows how few bits the job tolerates. The model is thrown away, and so is
-everything that the script writes.
+compressed gradients, shows how few bits the job tolerates. The model is thrown away, and the
+script writes only to a private copy of the user's files.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any, NoReturn
@@ -25,12 +25,10 @@ from torch.optim import Optimizer
 from thinwire.base.command import ON_CONNECT
 from thinwire.base.private_apis.torch import never_compiled
 from thinwire.base.system import REAL
-from thinwire.coordination.machine.fast_forward import FastForwardListing
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, VARIABLE, TrialResult
 from thinwire.coordination.plans.plan import Plan
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import of_first_rank
 from thinwire.script.join_mode.synchronous.session import SyncSession
@@ -39,7 +37,6 @@ from thinwire.script.join_mode.trial.device_costs import (
     memory_needs,
     wait_for_device,
 )
-from thinwire.sync.common.held_output import HeldOutput
 from thinwire.sync.gradients.widths import SAFE_BITS
 from thinwire.sync.harm.guard import LONG_PATIENCE
 from thinwire.sync.harm.rehearsal import Rehearsal
@@ -58,14 +55,9 @@ REHEARSAL_SECONDS = 10.0
 USES_CONNECT = "the script calls thinwire.connect, whose steps only its own loop can split"
 
 
-@cache
-def held_output() -> HeldOutput | None:
-    """Discards all that the script writes from now on; returns None unless this is a trial."""
-    channel = launcher_channel()
-    if VARIABLE not in os.environ or channel is None:
-        return None
+def refuse_connect() -> None:
+    """Ends the trial when the script calls `thinwire.connect`."""
     ON_CONNECT.append(partial(end_trial, TrialResult(failure=USES_CONNECT)))
-    return HeldOutput(lambda: False, FastForwardListing(channel), is_trial=True)
 
 
 def _write(result: TrialResult) -> None:
@@ -113,9 +105,6 @@ class Trial:
 
     def watch(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Adds an optimizer that is about to take its first step."""
-        output = held_output()
-        assert output is not None
-        output.patch_libraries()  # The script has imported them by now.
         self._data.splitter.whole_steps.end()
         self._optimizers.append(optimizer)
         self._models += models

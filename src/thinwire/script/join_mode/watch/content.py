@@ -97,6 +97,11 @@ def digest_of(batch: Any) -> int:
     return total | 1  # Never 0, which means unreadable.
 
 
+def summary_of(batch: Any) -> Probe:
+    """Describes a batch's leading fields like a probe of one sample."""
+    return [[_field_summary(field)] for field in islice(_fields(batch), PROBED_FIELDS)]
+
+
 def samples_in(batch: Any, batch_size: int) -> int:
     """Returns the number of samples in a collated batch.
 
