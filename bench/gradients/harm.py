@@ -1,4 +1,4 @@
-"""Does the guard keep the loss of exact gradients, and does its estimate follow the true cost?
+"""Does the guard keep the loss of exact gradients?
 
     python -m bench.gradients.harm --mnist DIR --text DIR --cifar DIR --seeds 0 1 2
     python -m bench.gradients.harm --mnist DIR --text DIR --cifar DIR --bits 4 3 1 0.5

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from bench.gradients.gradients_page import EXACT, GUARDED
 from tests.sync.in_memory import Exchange
-from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
 from thinwire.sync.gradients.layout import fewest_bits
 from thinwire.sync.gradients.scales import needs_unbiased_scale
 from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, width_of_step
@@ -33,14 +32,13 @@ class Workers:
 
     Attributes:
         sent_bits: the sum over all steps of the bits per parameter that a worker has sent.
-        widths: the steps at each width, and the estimated cost.
+        widths: the steps at each width.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, count: int, bits: float) -> None:
         self.sent_bits = 0.0
         self.widths = WidthLog()
         self._params = [p for p in model.parameters() if p.requires_grad]
-        self._model = model
         self._optimizer = optimizer
         self._asked_bits = bits
         self._bits: float = SAFE_BITS
@@ -59,9 +57,6 @@ class Workers:
     def take(self, loss: Tensor) -> None:
         """Runs the backward pass of the next worker."""
         gradients = torch.autograd.grad(loss, self._params, allow_unused=True)
-        if not self._steps:
-            why_not = why_intolerant([self._optimizer], [self._model], ends_in(loss, CLASS_LOSS))
-            self._guard = Guard(is_tolerant_kind=not why_not)
         self._gradients.append([None if g is None else g.contiguous() for g in gradients])
         self._losses.append(loss.item())
 
@@ -80,6 +75,8 @@ class Workers:
         for probe in self._probes:
             probe.optimizer_steps([self._optimizer])
         self._optimizer.step()
+        for probe in self._probes:
+            probe.step_ends()
 
     def _exact(self) -> list[Tensor | None]:
         count = len(self._gradients)
@@ -107,7 +104,7 @@ class Workers:
         exchange.run(infos)
         entries = sum(p.numel() for p in self._params)
         self.sent_bits += 8 * sum(exchange.sent.values()) / (2 * (N - 1) * entries)
-        self.widths.exchange_ends(bits, readings, is_step=True)
+        self.widths.exchange_ends(bits, is_step=True)
         if readings and is_guarded:
             self._guard = self._guard.after(readings, bits, index)
             least = max(self._guard.floor, self._reachable_bits)
@@ -122,12 +119,11 @@ class Workers:
             p.grad = gradient
 
     def figures(self) -> dict[str, float]:
-        """Returns the mean width, the bits sent, and the estimated cost if there is one."""
-        steps, cost = self.widths.status()
+        """Returns the mean width, and the bits sent."""
+        steps = self.widths.status().steps
         if not steps:
             return {"sent_bits": 0.0}
-        figures = {
+        return {
             "mean_bits": sum(bits * count for bits, count in steps.items()) / self._steps,
             "sent_bits": self.sent_bits / self._steps,
         }
-        return figures if cost is None else figures | {"estimated": cost}

@@ -25,6 +25,9 @@ from bench.headline.synchronous_page import (
     NAME,
     SLOW_LINK,
     SLOW_RATE,
+    WIFI,
+    WIFI_LOCAL,
+    WIFI_RATE,
 )
 from bench.netlab import jobs
 from thinwire.cli.signals import run_program
@@ -32,7 +35,8 @@ from thinwire.cli.signals import run_program
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
 """The arguments with which two ranks together take one machine's step."""
 HALF_OF_LORA = ["--accumulation=1", "--samples=96"]
-JOB_ARGUMENTS = {"lora": ["--each-step"], "banking": []}
+JOB_ARGUMENTS = {"lora": ["--each-step"], "banking": [], "banking_wifi": []}
+LOCAL_STEPS = ("--sync", "updates")
 
 
 def measure_one(method: str, script: list[str], job: str) -> stored.Row:
@@ -43,7 +47,10 @@ def measure_one(method: str, script: list[str], job: str) -> stored.Row:
     if method == FAST_DDP:
         return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
     if method == SLOW_LINK:
-        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0)
+        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0, LOCAL_STEPS)
+    if method in (WIFI, WIFI_LOCAL):
+        options = LOCAL_STEPS if method == WIFI_LOCAL else ()
+        return measure(THINWIRE, script, None, "split", WIFI_RATE, 0.0, options)
     return measure(THINWIRE, script, None, "split", *LINKS[method])
 
 
@@ -52,7 +59,9 @@ def measure_all(asked: argparse.Namespace) -> None:
     stored.origin()
     job = asked.job
     command = f"python -m bench.headline.synchronous {job}"
-    script_options = argparse.Namespace(job=job, samples=None, data=asked.data)
+    script_options = argparse.Namespace(
+        job=job.removesuffix("_wifi"), samples=None, data=asked.data
+    )
     for seed in asked.seeds:
         script = [*script_of(script_options, seed), *JOB_ARGUMENTS[job]]
         for method in METHODS[job]:

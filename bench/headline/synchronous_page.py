@@ -18,9 +18,13 @@ LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP
 """The rate and the round-trip time of each link of the LoRA job."""
 SLOW_RATE = 20e6
 SLOW_LINK = "two machines, 20 Mbit/s"
+WIFI_RATE = 100e6
+WIFI = "two machines, 100 Mbit/s"
+WIFI_LOCAL = "two machines, 100 Mbit/s, `--sync updates`"
 METHODS = {
     "lora": (ALONE, *LINKS, FAST_DDP, HALVES),
     "banking": (ALONE, FAST_LINK, FAST_DDP, SLOW_LINK),
+    "banking_wifi": (ALONE, WIFI, WIFI_LOCAL),
 }
 ABOUT = """\
 These runs use the README's commands with default settings. A machine is a network namespace with
@@ -33,10 +37,9 @@ BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
 ON_SLOW_LINK = """\
-At 20 Mbit/s, even 1-bit gradients would add 0.6 s to each step of 0.8 s, so the run takes local
-steps. Its time includes a few synchronous steps before that choice. Local steps give another model,
-which on this job is a better one. Synchronous steps on this link keep one machine's accuracy, but
-are no faster than one machine."""
+At 20 Mbit/s, even 1-bit gradients would add 0.6 s to each step of 0.8 s, so that row has local
+steps, which `--sync updates` asks for. They give another model, which on this job is a better one.
+Synchronous steps on this link keep one machine's accuracy, but are no faster than one machine."""
 NOTES = """\
 The runs chose 4-bit gradients, and one at 1 Gbit/s then switched to 8 bits. On two machines, a
 step's loss is the mean of the losses that they logged. In *two unconnected halves*, each machine

@@ -59,14 +59,12 @@ backward pass is fixed, and does not shrink with the batch.
 
 Each method's overhead on the host counts in full. Four machines share two cores, so their steps are
 made twice as long and their links half as fast, as if each had its own core. QLoRA's steps are
-shortened to a quarter, so its host overhead counts fourfold. These runs last about a minute, which
-is less than the ten minutes that a run waits before it switches from slow synchronous steps to
-local steps. So a row has local steps only if the run chose them within its first steps.
+shortened to a quarter, so its host overhead counts fourfold.
 
 thinwire's machines queue their kernels, as on a GPU: the script runs ahead until it copies its next
 batch. DDP's ranks wait for each layer instead, so their buckets leave as early as on a GPU.
 
-The small model is a regression, marked as a fine-tuning. It gets the bits that it tolerates, and a
+The small model is a regression. It gets the bits that it tolerates, and a
 real job may get others. It has only half a million parameters. With low-rank gradients, it
 therefore also sleeps for as long as the real job's matrix products would take,
 at {GPU_FLOPS / 1e12:g} TFLOP/s and with tiles of {TILE_SIDE} x {TILE_SIDE}.
@@ -74,13 +72,14 @@ It does not model the time that a GPU needs to quantize each element, or to comp
 steps. The emulated link allows bursts of 6 kB, which hides part of the last gradient bucket's
 transfer at these bit widths.
 
-thinwire runs with default settings. QLoRA's trainer accumulates micro-batches, and each machine
+thinwire runs with default settings, but a row with local steps needs `--sync updates`.
+QLoRA's trainer accumulates micro-batches, and each machine
 takes whole micro-batches. YOLO's loop accumulates gradients by hand, so both methods split each of
 its batches, as Ultralytics does under DDP. DDP exchanges gradients only in the last pass of a step.
 In the table, *passes* is the number of forward and backward passes per step."""
 COLUMNS = """\
 The columns *thinwire* and *DDP* give the speedup over one machine, in the second half of a run.
-*Steps* is the kind of steps that thinwire chose. *Learned* is the reduction in the small model's
+*Steps* is the kind of steps of the run. *Learned* is the reduction in the small model's
 held-out loss, as a percentage of the reduction on one machine after the same number of steps. It is
 100% under DDP. With local steps it says little about the real job; see
 [the fine-tunings](fine_tunings.md)."""

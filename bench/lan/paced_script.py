@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
@@ -63,15 +62,12 @@ class PacedModel(nn.ModuleList):
 
     Attributes:
         compute: takes the time of some kernels.
-        config: marks the model as pretrained, since the jobs that it plays are fine-tunings or
-            classifiers, which a run treats alike.
     """
 
     def __init__(self, step: Step) -> None:
         super().__init__(Layer(round(step.tensors / LAYERS)) for _ in range(LAYERS))
         self.step = step
         self.compute: Callable[[float], None] = time.sleep
-        self.config = SimpleNamespace(name_or_path="paced")
 
     def forward(self, x: Tensor) -> Tensor:
         seconds, _, passes, fixed, *_ = self.step

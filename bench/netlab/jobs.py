@@ -110,7 +110,7 @@ def bits_in(log: str) -> list[float]:
     """Returns the bits that synchronous steps have had; none if the run has taken local steps."""
     if "the machines take local steps" in log:
         return []
-    found = re.findall(r"(?:synchronous steps with|switching to) ([\d.]+)-bit", log)
+    found = re.findall(r"at ([\d.]+) bit", " ".join(re.findall(r"Compression: .*", log)))
     return sorted({float(each) if "." in each else int(each) for each in found})
 
 

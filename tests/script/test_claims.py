@@ -9,19 +9,18 @@ from thinwire.coordination.machine.channel import CompressionStatus
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.script.join_mode.synchronous.session import DATA_ADVICE
 from thinwire.script.join_mode.synchronous.support import differences_to_one_machine
-from thinwire.sync.costs.machine_search import MachineSearch
-from thinwire.sync.costs.width_search import WidthSearch
+from thinwire.sync.costs.controller import Controller
+from thinwire.sync.costs.timings import Timings
 from thinwire.sync.harm.guard import Guard
 from thinwire.sync.reducer.frames import (
     Frames,
-    HarmReading,
     ReplicaCheck,
     Report,
     StepFrame,
     StepHeader,
     StepSample,
 )
-from thinwire.sync.stepper import summary
+from thinwire.sync.stepper import summary, width_log
 from thinwire.sync.stepper.width_log import WidthLog
 
 
@@ -30,21 +29,19 @@ def test_the_log_names_what_differs_from_one_machine(has_batch_norm) -> None:
     assert ("BatchNorm" in differences_to_one_machine(has_batch_norm)) == has_batch_norm
 
 
-def test_the_log_says_why_the_width_changes_and_what_it_has_cost(monkeypatch) -> None:
+def test_the_log_says_why_the_width_changes_and_counts_its_steps(monkeypatch) -> None:
     logged = []
-    monkeypatch.setattr(summary.LOG, "info", lambda text, *values: logged.append(text % values))
+    monkeypatch.setattr(width_log, "detail", lambda text, *values: logged.append(text % values))
     widths = WidthLog()
-    for bits, floor, cost in (4, 4, 0.0), (1, 1, 0.02), (3, 3, 0.01), (3, 3, 0.01):
-        widths.exchange_ends(bits, [HarmReading(cost / 2)] * 2, is_step=True)
+    for bits, floor in (4, 4), (1, 1), (3, 3), (3, 3):
+        widths.exchange_ends(bits, is_step=True)
         widths.log_choice(bits, Guard(floor))
-    assert logged[1:] == [
+    assert logged == [
         "switching to 1-bit gradients, which are faster on this link, and cost this job little",
         "switching to 3-bit gradients, since fewer may raise the loss",
     ]
     status = CompressionStatus.of(widths.status().numbers())
-    assert (
-        str(status) == "1 step at 4 bits, 2 at 3 bits, 1 at 1 bit; estimated cost: 1.0% of the loss"
-    )
+    assert str(status) == "1 step at 4 bits, 2 at 3 bits, 1 at 1 bit"
 
 
 @pytest.mark.parametrize("is_current", [True, False])
@@ -52,7 +49,7 @@ def test_a_speedup_is_logged_only_against_a_current_whole_step(monkeypatch, is_c
     logged = []
     monkeypatch.setattr(summary.LOG, "info", lambda text, *values: logged.append(text % values))
     steps = summary.StepSummary(StepTimes(), "")
-    reviewer = SimpleNamespace(widths=WidthSearch(4), machines=MachineSearch())
+    reviewer = SimpleNamespace(controller=Controller(Timings(4)))
     for index in range(20):
         steps.step_ends(now=float(index))
         steps.add_sample(StepSample(index, 0, 0.75, 0.25))

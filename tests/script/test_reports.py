@@ -22,7 +22,6 @@ from thinwire.script.checks import comparison
 from thinwire.script.checks.weights import count_sketch
 from thinwire.script.join_mode.process import board
 from thinwire.script.join_mode.progress.forward_watch import ForwardWatch
-from thinwire.sync.common.tolerance import ends_in
 
 
 def test_a_probe_leaves_out_the_time_of_a_reconnect() -> None:
@@ -93,8 +92,8 @@ def test_a_fused_cross_entropy_is_no_regression() -> None:
         forward = staticmethod(lambda _, x: x.sum())
 
     x = torch.ones(2, requires_grad=True)
-    assert ends_in(LigerFusedLinearCrossEntropyFunction.apply(x) / 2, precision.CROSS_ENTROPY)
-    assert not ends_in(x.square().mean(), precision.CROSS_ENTROPY)
+    assert precision.ends_in_cross_entropy(LigerFusedLinearCrossEntropyFunction.apply(x) / 2)
+    assert not precision.ends_in_cross_entropy(x.square().mean())
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,7 @@ def test_a_first_machine_prints_the_bits_of_any_plain_script(sizes, machines, mo
     plain = subprocess.run(command, check=True, capture_output=True, text=True)
     printed, log = first.communicate(timeout=200)
     assert (first.returncode, printed) == (0, plain.stdout), log
-    assert "add --machines 2" in " ".join(log.split())
+    assert "--machines 2 --batch keep" in " ".join(log.split())
 
 
 KEEPS_ITERATOR = """

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
+from thinwire.script.join_mode import requested
 from thinwire.script.join_mode.stepping.local import LocalStepping
-from thinwire.script.join_mode.synchronous import support
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from thinwire.script.join_mode.synchronous import support
     ],
 )
 def test_a_command_that_selects_local_steps_keeps_its_machines(options, may_drop, monkeypatch):
-    monkeypatch.setattr(support, "command_options", lambda: options)
+    monkeypatch.setattr(requested, "command_options", lambda: options)
     optimizer_registry = mock.Mock(follower=mock.Mock(rounds=[mock.Mock()], plain=[]))
     assert (
         LocalStepping(optimizer_registry, mock.Mock(), mock.Mock())._may_drop_machines() is may_drop

@@ -118,7 +118,7 @@ def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) ->
     run.steps = 16
     options = "--sync gradients --speed 1 --max-bandwidth 4mbit --min-bits"
     _, logs = run.together(f"{options} 0.25", f"{options} 1")
-    assert all(re.search(r"to 1-bit gradients", log) for log in logs)
+    assert all(re.search(r"Compression: .* at 1 bit", log) for log in logs), logs
     assert not any(re.search(r"0\.2?5.bit", log) for log in logs), logs
     assert warnings_in(logs) == set(), logs
     assert 0 < run.distance(0, 1) < 0.3
@@ -126,10 +126,10 @@ def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) ->
 
 def test_a_slow_link_gets_the_bits_that_the_job_has_earned_and_the_user_sees_them(run) -> None:
     run.style = "wide"
-    run.steps = 30
-    options = "--sync gradients --speed 1 --max-bandwidth 3mbit"
+    run.steps = 44
+    options = "--sync gradients --speed 1 --max-bandwidth 5mbit"
     _, logs = run.together(f"{options} --log run.jsonl", options)
-    widths = r"ompression: \d+ steps at 4 bits, \d+ at 1 bit.*; estimated cost: .*% of the loss"
+    widths = r"ompression: .*\d+ (steps )?at 4 bits.* \d+ at 1 bit"
     assert all(re.search(widths, log) for log in logs), logs
     assert re.search(widths, " ".join(thinwire("status", "run").split()))
     for source in ("run", "run.jsonl"):
@@ -139,14 +139,14 @@ def test_a_slow_link_gets_the_bits_that_the_job_has_earned_and_the_user_sees_the
 
 @pytest.mark.in_ci("lbfgs", "manual")
 @pytest.mark.parametrize("style", ["lbfgs", "manual", "in_backward"])
-def test_a_regression_that_needs_local_steps_trains_on_one_machine(run, style) -> None:
+def test_a_script_that_needs_local_steps_trains_on_one_machine(run, style) -> None:
     Path("train.py").write_text(SCRIPT.with_name("regression_script.py").read_text())
     run.style = style
     run.monkeypatch.setenv("MEET", "2")
     first, second = run.listen(), run.join()
     _, (log,) = ended(first)
     second.communicate(timeout=200)
-    assert "Local steps could raise the loss" in " ".join(log.split()), log
+    assert " ".join(log.split()).count("start a new run with --sync updates") == 1, log
     # Only a script with an optimizer of its own can pass through the steps, and save the model.
     assert Path("machine-1.pt").exists() == (style == "lbfgs")
     assert run.distance(*range(1 + (style == "lbfgs"))) == 0
@@ -213,20 +213,6 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
     _, (log,) = ended(run.listen("--sync gradients"))
     assert "the run's stored state is at step" in log
     assert run.distance(0) < 0.02
-
-
-SLOWS_DOWN = """
-from thinwire.sync.costs import admission
-from thinwire.sync.membership.review import Reviewer
-
-search = Reviewer._search
-def search_or_fall_back(self, group, *arguments):
-    if group.index > 9:
-        self._member.fall_back("the link has become slow")
-    return search(self, group, *arguments)
-Reviewer._search = search_or_fall_back
-admission.is_too_slow = lambda _: False
-"""
 
 
 @pytest.mark.in_ci("--sync gradients --machines 2")
@@ -359,25 +345,44 @@ def test_a_first_machine_with_fsdp1_trains_alone(run) -> None:
     assert warnings_in(logs) == {"whole-steps"}
 
 
-def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
-    run.steps = 80
-    Path("train.py").write_text(SLOWS_DOWN + SCRIPT.read_text())
-    outputs, logs = run.together("--speed 1 --log log.jsonl", "--speed 1")
-    assert '"event": "step"' in Path("log-synchronous.jsonl").read_text()
-    assert '"event": "round"' in Path("log.jsonl").read_text()
-    for log in logs:
-        assert 0 < log.find(SYNCHRONOUS) < log.find("take local steps, since the link has"), log
-    assert sum(map(samples_in, outputs)) in (83 * 24, 84 * 24)
-    assert run.distance(0, 1) < 1
-
-
-@pytest.mark.exhaustive
-def test_one_machine_that_asks_for_local_steps_gets_them_for_all(run) -> None:
-    _, logs = run.together(second="--sync updates")
+def test_the_first_machine_asks_for_local_steps_for_all(run) -> None:
+    _, logs = run.together(first="--sync updates")
     for log in logs:
         assert "the machines take local steps, since the command has --sync updates" in log, log
         assert SYNCHRONOUS not in log
     assert run.distance(0, 1) < 1
+
+
+def test_a_later_machine_cannot_turn_a_run_to_local_steps(run) -> None:
+    run.monkeypatch.setenv("MEET", "2")
+    first, second = run.listen(), run.join("--sync updates")
+    assert "this run takes synchronous steps" in " ".join(
+        second.communicate(timeout=200)[1].split()
+    )
+    assert second.returncode == 1
+    ended(first)
+    assert run.distance(0) == 0
+
+
+CHOOSES_LOCAL_STEPS = """
+import os
+from thinwire.script.join_mode.stepping import run_kind
+if os.path.exists("held"):
+    run_kind.why_command_is_local = lambda: "an earlier release has chosen them"
+"""
+
+
+def test_a_stored_run_continues_with_the_steps_that_it_had(run) -> None:
+    run.steps = 250
+    Path("train.py").write_text(CHOOSES_LOCAL_STEPS + SCRIPT.read_text())
+    Path("held").touch()
+    first = run.listen()
+    line_with("computed 24", first.stdout)
+    assert "the run is stopped" in thinwire("stop")
+    ended(first)
+    Path("held").unlink()
+    _, (log,) = ended(run.listen())
+    assert "local steps, since the run has taken local steps before" in " ".join(log.split()), log
 
 
 @pytest.mark.parametrize(
@@ -395,6 +400,17 @@ def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -
     assert refused.returncode == 2
 
 
+DECLARED = """
+from thinwire.script.join_mode.stepping import synchronous
+synchronous.why_run_is_local = lambda *_: "the run has taken local steps before"
+"""
+
+
+def declare_local_steps(run) -> None:
+    """Gives the run local steps without an option, as a stored run has them. So it may drop."""
+    Path("train.py").write_text(DECLARED + SCRIPT.read_text())
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "style", ["subclass", "subclass_ranks", "subclass_ranks_break", "subclass_ranks_score"]
@@ -405,6 +421,7 @@ def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run, style)
     steps = 200
     run.steps = 2 * steps if ends_early else steps
     Path("parts_are_slow").touch()
+    declare_local_steps(run)
     outputs, logs = run.together()
     assert "missing-checkpoint" not in warnings_in(logs), logs
     assert all("Machine 0 trains on alone" in " ".join(log.split()) for log in logs), logs
@@ -421,6 +438,7 @@ def test_a_dropped_machine_is_told_if_ranks_end_without_storing_their_model(run)
     run.style = "subclass_ranks_fail_to_meet"
     run.steps = 400
     Path("parts_are_slow").touch()
+    declare_local_steps(run)
     run.monkeypatch.setenv("MEET", "2")
     trainer = run.listen()
     standby = run.join()

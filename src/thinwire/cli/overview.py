@@ -295,7 +295,6 @@ class Overview:
             "store_error": self.store_error or None,
             "data_left_out": self.left_out,
             "widths": [{"bits": bits, "steps": steps} for bits, steps in widths],
-            "compression_cost": compression.cost if compression else None,
             "step": front.step,
             "steps": front.steps or None,
             "round": max((heartbeat.round for heartbeat in self.heartbeats.values()), default=0),

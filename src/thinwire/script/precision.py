@@ -7,11 +7,11 @@ noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
 from __future__ import annotations
 
 import re
+from collections import deque
 from typing import Any
 
 from thinwire.algorithm.default_method.loss_rise import LossRise
 from thinwire.base.warning import log_warning
-from thinwire.sync.common.tolerance import ends_in
 
 FIRST_STEPS = 4
 """The number of steps over which the initial loss is averaged."""
@@ -22,6 +22,22 @@ CROSS_ENTROPY = re.compile(r"NllLoss|LogSoftmax|Cross_?Entropy|Fused(Linear|Loss
 """Matches autograd's names for cross-entropy operations, including those fused with a layer."""
 SEARCHED_PASSES = 16
 """The number of initial backward passes whose losses are searched for a cross-entropy."""
+MAX_NODES = 32
+"""The maximum number of autograd nodes that are searched for one, from the loss on."""
+
+
+def ends_in_cross_entropy(losses: Any) -> bool:
+    """Returns whether one of the last operations before these losses is a cross-entropy."""
+    roots = losses if isinstance(losses, (list, tuple)) else (losses,)
+    nodes = deque(getattr(loss, "grad_fn", None) for loss in roots)
+    for _ in range(MAX_NODES):
+        node = nodes.popleft() if nodes else None
+        if node is None:
+            continue
+        if CROSS_ENTROPY.search(node.name()):
+            return True
+        nodes.extend(parent for parent, _ in node.next_functions if parent is not None)
+    return False
 
 
 class LossFall:
@@ -45,7 +61,7 @@ class LossFall:
         self._passes += 1
         if self._first is None and not self.is_over and self._passes <= SEARCHED_PASSES:
             # A classifier's training loss falls that far by memorizing, which needs no precision.
-            self.is_over = ends_in(losses, CROSS_ENTROPY)
+            self.is_over = ends_in_cross_entropy(losses)
 
     def step_ends(self, total: float, steps: int) -> None:
         """Warns at most once of a deep fall. `total` is the summed loss of all `steps` steps."""
@@ -83,10 +99,6 @@ class LossWatch:
     def is_over(self) -> bool:
         """Whether both checks have finished, so that no further losses are needed."""
         return self._fall.is_over and self._rise.is_found
-
-    def has_warned(self) -> bool:
-        """Returns whether either check has found a sign that local steps harm the training."""
-        return self._fall.is_found or self._rise.is_found
 
     def training_begins(self) -> None:
         """Forgets the first and the best loss, since a new optimizer may train another model."""

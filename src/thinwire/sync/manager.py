@@ -48,7 +48,6 @@ from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
 from thinwire.sync.membership.decisions import ExchangeDecisions
 from thinwire.sync.membership.leader import Leader
-from thinwire.sync.membership.meeting import declare_local
 from thinwire.sync.membership.member import Member, Setup
 from thinwire.sync.membership.review import Measurements, Reviewer
 from thinwire.sync.reducer.frames import Mismatch, Orders, Report, StepFrame
@@ -75,7 +74,7 @@ class Manager:
         plans: the work plans that the machine has followed so far.
 
     Attributes:
-        member: the machine's group, the shares, and whether the run has switched to local steps.
+        member: the machine's group and the shares.
         reviewer: chooses the width, the shares and the machines.
         repairs: decides when the members' weights are compared and repaired.
     """
@@ -121,24 +120,13 @@ class Manager:
         """Whether this machine has been turned away, and waits while others train."""
         return bool(self._candidate.standby.trainers)
 
-    @property
-    def chosen_bits(self) -> float:
-        """The number of bits per gradient element that the group uses, except in a trial."""
-        widths = self.reviewer.widths
-        return widths.chosen if widths.bits == self.member.bits else self.member.bits
-
-    @property
-    def why_local(self) -> str:
-        """The reason why the run has switched to local steps, or "" if it has not."""
-        return self.member.fallback.why if self.member.fallback else ""
-
     def exchange_status(self) -> Sequence[float]:
         """Returns the value for `Status.exchange`, which is empty without a group or routes."""
         group = self.group
         if group is None or group.routes is None:
             return ()
         return ExchangeStatus(
-            bits=self.chosen_bits,
+            bits=self.member.bits,
             owners=len(group.routes.owners),
             is_owner=int(self.member.machine in group.routes.owners),
             relayed=sum(connection.is_relayed for connection in group.mailbox.connections.values()),
@@ -171,7 +159,7 @@ class Manager:
         is_offline = self._is_offline and not self._setup.channel.view().is_connected
         catch_up = None if is_offline else self._run(self._meet())
         self._is_offline = False
-        if not member.has_trained and member.fallback is None:
+        if not member.has_trained:
             self._setup.channel.mark(SYNCHRONOUS)  # This machine now has a model to train.
         if catch_up is None:
             member.has_trained = True
@@ -293,7 +281,7 @@ class Manager:
         has_model = member.has_trained or member.has_resumed
         is_current = self._candidate.freshness is Freshness.CURRENT and has_model
         has_duty = member.leads or self._setup.identity.listens
-        return is_current and has_duty and member.fallback is None and not self.is_newcomer
+        return is_current and has_duty and not self.is_newcomer
 
     def store_on_disk(self, open_disk: Callable[[], Driver]) -> None:
         """Stores the state on this machine's own disk. A signal handler may call this."""
@@ -393,8 +381,8 @@ class Manager:
                 exchanged = yield from group.exchange(mean, bits, frame_of_attempt, contribution)
                 break
             except Mismatch as error:
-                # If local steps are impossible, the members that agree with the leader continue.
-                if self._setup.local_steps != "impossible" or group.leader in error.machines:
+                # The members that agree with the leader continue.
+                if group.leader in error.machines:
                     raise
                 log_warning("refused", "training continues without a machine, since %s", error)
                 yield from group.expel(error.machines)
@@ -437,7 +425,6 @@ class Manager:
         link = link._replace(
             round_seconds=costs.round,
             entries=costs.entries,
-            is_fixed=self._setup.local_steps != "allowed" or bool(self.member.why_intolerant()),
             exchanges=exchanges,
             asked_bits=self._setup.min_bits,
             reachable_bits=self._reachable_bits,
@@ -446,9 +433,11 @@ class Manager:
             link=link,
             has_share=frame.header.gradient.divisor > 0,
             keeps_machines=self._setup.keeps_machines,
-            is_tolerant_kind=not estimates.why_intolerant,
+            is_listener=self._setup.identity.listens,
             is_last_step=estimates.steps_left is not None and estimates.steps_left <= 1,
             why_alone=self.member.why_alone,
+            steps_left=estimates.expected_steps(replica.position),
+            can_rehearse=estimates.can_rehearse,
         )
 
     def _log_routes(self, group: StepGroup) -> None:
@@ -485,11 +474,7 @@ class Manager:
                 "next step",
             )
         except FrameError as error:
-            if self._setup.local_steps == "impossible":
-                raise ConfigError(f"this machine cannot take synchronous steps: {error}") from None
-            member.fall_back(str(error))  # Local steps compare the machines anew.
-            drive(unless_stopped(declare_local(str(error))))
-            drive(unless_stopped(member.leave_group()))
+            raise ConfigError(f"this machine cannot take synchronous steps: {error}") from None
         except Stopped as error:
             self._lose_listener(error)
         except KeyboardInterrupt:

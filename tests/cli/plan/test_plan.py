@@ -392,27 +392,23 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
     assert 1.2 < plan["speedup"] <= 1.25
 
 
-@pytest.mark.in_ci("1gbit-gradients-4")
 @pytest.mark.parametrize(
-    ("bandwidth", "sync", "bits"),
+    ("bandwidth", "bits", "ending"),
     [
-        ("1gbit", "gradients", 4),
-        ("50mbit", "gradients", 1),
-        ("10mbit --min-bits 0.5", "gradients", 0.5),
-        ("3mbit", "updates", 1),
-        ("20mbit --min-bits 2", "updates", 2),
+        ("1gbit", 8, "--machines 2 THINWIRE"),
+        ("10mbit --min-bits 0.5", 0.5, "--min-bits 0.5 THINWIRE"),
+        ("3mbit", 1, "--sync updates THINWIRE"),
+        ("1kbit", 1, "Train this job on one machine"),
     ],
 )
-def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(
-    bandwidth, sync, bits, tmp_path, capsys
+def test_a_plan_shows_both_kinds_of_steps_and_recommends_only_a_gain(
+    bandwidth, bits, ending, tmp_path, capsys
 ) -> None:
     job = f"--params 10M --workers 2 --latency 1ms --bandwidth {bandwidth} --join listener"
     plan, said = joined(job, tmp_path, capsys)
-    assert (plan["sync"], plan["synchronous"]["bits"]) == (sync, bits)
-    chosen = "synchronous" if sync == "gradients" else "local"
-    assert f"The run would take {chosen} steps" in said
-    other = "updates" if sync == "gradients" else "gradients"
-    assert said.index(f"(--sync {sync})") < said.index(f"(--sync {other})")
+    assert (plan["sync"], plan["synchronous"]["bits"]) == ("gradients", bits)
+    assert said.index("(the default)") < said.index("(--sync updates)")
+    assert ending in " ".join(said.split())
     assert f"{plan['speedup']:.2f}x" in said
     assert f"{plan['synchronous']['speedup']:.2f}x" in said
 
@@ -421,9 +417,9 @@ def test_synchronous_steps_wait_for_the_last_buckets_and_one_round_trip(tmp_path
     job = "--params 10M --steps 100 --latency 10ms --bandwidth 1gbit --join listener --workers"
     plan, _ = joined(f"{job} 2", tmp_path, capsys)
     two = plan["synchronous"]
-    assert two["gradient_bytes"] == pytest.approx(1e7 * 4.25 / 8, rel=1e-3)
-    assert two["wait_seconds"] == pytest.approx(0.02 + 0.25 * 1.1 * 0.0425, rel=0.06)
-    assert two["hidden_seconds"] == pytest.approx(0.75 * 1.1 * 0.0425, rel=0.06)
+    assert two["gradient_bytes"] == pytest.approx(1e7 * 8.25 / 8, rel=1e-3)
+    assert two["wait_seconds"] == pytest.approx(0.02 + 0.25 * 1.1 * 0.0825, rel=0.06)
+    assert two["hidden_seconds"] == pytest.approx(0.75 * 1.1 * 0.0825, rel=0.06)
     assert two["seconds"] == pytest.approx(100 * (1 + two["wait_seconds"]))
     assert two["speedup"] == pytest.approx(plan["seconds_alone"] / two["seconds"])
     assert two["sent_bytes"] == pytest.approx(100 * two["gradient_bytes"], rel=0.06)

@@ -249,7 +249,9 @@ class Cluster:
             # Otherwise the small model would have too few tiles for all owners.
             mock.patch.object(gradient_tiles, "TILE_BLOCKS", 1),
             mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
-            mock.patch.object(estimates, "SMALL_GRADIENT", 0),
+            mock.patch.object(
+                estimates, "HOST_SECONDS_PER_BYTE", estimates.HOST_SECONDS_PER_BYTE * scale
+            ),
             mock.patch.object(link, "MIN_TIMED_BYTES", 0),
             mock.patch.multiple(writer, WRITE_RATE=writer.WRITE_RATE / scale, SPARE_BYTES=0),
             mock.patch.object(staged, "MIN_ENTRIES", 1),

@@ -162,10 +162,6 @@ def _members_agree(cluster: Cluster) -> Iterator[str]:
     for first, second in pairwise(saved if not cluster.struck else ()):
         if not first.saved["trained"].equal(second.saved["trained"]):
             yield f"machines {first.rank} and {second.rank} have saved different weights"
-    for script in scripts:
-        protocol = getattr(script, "sync", None)
-        if protocol and protocol.why_local and cluster.scenario.sync == "gradients":
-            yield f"machine {script.rank} takes local steps, since {protocol.why_local}"
 
 
 def _survivors_stay_together(cluster: Cluster) -> Iterator[str]:

@@ -120,11 +120,11 @@ class Scenario:
         epoch: the batches of the script's loader; 0 without one. Unless steps are split, it is
             sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
-        sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
+        sync: as `--sync`; "auto" stands for the default, synchronous steps that may drop machines.
         min_bits: as `--min-bits`; 0 without that option.
-        tolerated_bits: fewer bits harm the job. A job that needs more than 1 bears no local steps.
+        tolerated_bits: fewer bits harm the job.
         warm_up_seconds: by which a first step overstates the time of the others.
-        may_drop: whether a run with local steps has chosen them itself, and so may drop machines.
+        may_drop: whether a run with local steps may drop machines, as in a bucket.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
         seed: of the random numbers that processes draw.

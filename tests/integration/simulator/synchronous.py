@@ -74,6 +74,7 @@ class SynchronousScript(Script):
 
     Attributes:
         bits: of each of its exchanges with other machines.
+        rehearsed: how many of its steps alone have rehearsed a width.
         notes: how many it has swapped with others.
         repairs: how often it has got the leader's weights.
         last_exchange: the group, index and view of its last step; None if it was alone in that.
@@ -88,6 +89,7 @@ class SynchronousScript(Script):
         self.taken: dict[int, Taken] = {}
         self.waits: list[Waited] = []
         self.steps_behind = 0
+        self.rehearsed = 0
         self._has_just_caught_up = False
         self._samples: deque[StepSample] = deque(maxlen=20)
         self._reading: HarmReading | None = None
@@ -114,8 +116,6 @@ class SynchronousScript(Script):
         self._target = self.position = self.step
         while not self.got_sigterm and self.step < scenario.steps:
             self._take_step()
-            if self.sync.why_local:
-                return 0  # `Script` has the rounds that would follow.
             self._machine.has_stepped(self)
             if scenario.save_every and self.step % scenario.save_every == 0:
                 self._save_checkpoint()
@@ -144,8 +144,6 @@ class SynchronousScript(Script):
         if self.sync is None:
             self._arrive()
         has_gradient = self._meet()
-        if self.sync.why_local:
-            return
         if self.step >= self._target:
             self._machine.has_lost(range(self.position, self.step))
             if self._has_just_caught_up and self.sync.group is None:
@@ -208,12 +206,11 @@ class SynchronousScript(Script):
             step_sampler.plans = [
                 Plan.equal(step_sampler.cut.unit, active_machines, identity.machines)
             ]
-        local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
         network = self._machine.open_network(self.process)
         keeps_machines = self._scenario.sync == "gradients"
         kept = self._machine.disk.peer_folders.get(self._seed)
         setup = Setup(
-            identity, self._channel, driver, network, self, local_steps, keeps_machines,
+            identity, self._channel, driver, network, self, False, keeps_machines,
             self._scenario.min_bits, kept and Driver(kept, 0.0, None, self.process),
         )  # fmt: skip
         self.sync = Manager(setup, step_sampler.plans)
@@ -242,7 +239,7 @@ class SynchronousScript(Script):
     def _meet(self) -> bool:
         """Returns False if other weights have replaced those of the step's gradient."""
         has_gradient = True
-        while self.step >= self._target and not self.sync.why_local:
+        while self.step >= self._target:
             is_stopping = self._channel.is_stopping()
             if not self._is_needed and (is_stopping or not is_wanted(self._channel.view())):
                 break
@@ -275,6 +272,8 @@ class SynchronousScript(Script):
         if self.sync.group is not None:
             self.process.sleep(hardware.host_seconds)
             samples = self._exchange(samples)
+        else:
+            self._rehearse()
         is_skipped = not are_finite([weight.grad])
         if not is_skipped:
             weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
@@ -293,6 +292,19 @@ class SynchronousScript(Script):
             self._mean = None
         else:
             self._equalize(is_skipped)
+
+    def _rehearse(self) -> None:
+        """Gives a running rehearsal the scenario's harm. The gradient stays as it is."""
+        member = self.sync.member
+        member.follow_rehearsal()
+        if (rehearsal := member.rehearsal) is None:
+            return
+        mean = GradientMean(self._model.trained.detach().chunk(BUCKETS), least=1)
+        rehearsal.guard = rehearsal.guard._replace(layout=mean.layout)
+        is_probed = rehearsal.guard.is_probe_due(rehearsal.steps - 1)
+        reading = HarmReading(HARM * (rehearsal.bits < self._scenario.tolerated_bits))
+        rehearsal.advance(reading if is_probed else None, reachable_bits=0.0)
+        self.rehearsed += 1
 
     def _is_outranked(self) -> bool:
         """Returns whether a machine with a more advanced model waits in this script's store."""
@@ -385,12 +397,11 @@ class SynchronousScript(Script):
         seconds = self._machine.hardware.step_seconds / machines
         if self.step == 0:
             seconds += self._scenario.warm_up_seconds
-        return StepCosts(seconds, Wait(), PARAMETERS)
+        return StepCosts(seconds, Wait(), PARAMETERS, min_bits=0.0)
 
     def estimates(self) -> TrainingEstimates:
-        why_intolerant = "it is a precise regression" * (self._scenario.tolerated_bits > 1)
         steps_left = self._scenario.steps - self.step
-        return TrainingEstimates(self._machine.hardware.step_seconds, steps_left, 1, why_intolerant)
+        return TrainingEstimates(steps_left, can_rehearse=True)
 
     def is_finite(self) -> bool:
         return are_finite([self._model.trained])

@@ -72,7 +72,8 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
 @pytest.mark.parametrize(
     ("mbit", "tolerated", "bits"),
     [
-        (2000, 0.5, 4),
+        (20_000, 0.5, 16),
+        (2000, 4, 8),
         (200, 0.5, 1),
         (45, 0.5, 0.5),
         (45, 1, 1),
@@ -82,13 +83,13 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
     ],
 )
 def test_the_link_chooses_among_the_bits_that_the_loss_allows(mbit, tolerated, bits) -> None:
-    steps = 160 if tolerated > 1 else 60
+    steps = 120 if bits < 4 else 60
     cluster = run_of(
         *[Hardware(mbit, 4)] * 2, steps=steps, sync="gradients", tolerated_bits=tolerated
     )
     first, second = scripts_of(cluster)
     assert first.bits == second.bits
-    assert first.bits[:4] == [4] * 4
+    assert min(first.bits[:32]) >= 4
     assert mode(first.bits) == bits
     assert sum(each < tolerated for each in first.bits) <= 10
 
@@ -106,17 +107,48 @@ def test_a_link_that_is_too_slow_for_the_necessary_bits_leaves_one_machine() -> 
     cluster = run_of(*[Hardware(20, 4)] * 2, steps=400, tolerated_bits=4)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert set(first.bits) == {4}
-    assert not first.sync.why_local
-    assert "Fewer than 4 bits could raise this job's loss" in str(cluster.timeline)
+    assert sum(bits < 4 for bits in first.bits) <= 10
+    assert "stands by" in str(cluster.timeline)
     assert seconds_of(cluster) < 1.06 * 400 * 4
 
 
-def test_a_job_that_bears_no_noise_takes_no_local_steps_on_a_slow_link() -> None:
-    cluster = run_of(Hardware(3, 4), Hardware(3, 4), tolerated_bits=4)
+def test_a_link_that_is_too_slow_for_any_width_leaves_one_machine_at_once() -> None:
+    cluster = run_of(Hardware(1, 4), Hardware(1, 4))
     first, _ = scripts_of(cluster)
-    assert (first.step, first.bits, first.sync.why_local) == (100, [], "")
-    assert "Local steps could raise the loss, since it is a precise" in str(cluster.timeline)
+    assert (first.step, first.bits) == (100, [])
+
+
+@pytest.mark.parametrize("host_seconds", [0.0, 2.0], ids=["no share", "no gain"])
+def test_the_listener_takes_every_step_beside_a_faster_machine(host_seconds) -> None:
+    cluster = run_of(Hardware(10_000, 3, host_seconds=host_seconds), Hardware(10_000, 0.1))
+    check(cluster)
+    assert [*scripts_of(cluster)[0].taken] == [*range(100)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tolerated", [0.5, 4])
+def test_one_machine_rehearses_the_bits_that_a_slow_link_needs(tolerated) -> None:
+    machines = Hardware(12, 4), Hardware(12, 4, starts_at=20)
+    cluster = run_of(*machines, steps=300, tolerated_bits=tolerated)
+    first, _ = scripts_of(cluster)
+    assert first.rehearsed >= 32
+    if tolerated < 1:
+        assert max(first.bits) <= 1
+        assert seconds_of(cluster) < 300 * 4 / 1.1
+    else:
+        assert first.bits == []
+        assert first.rehearsed < 130
+
+
+def test_a_slow_link_gets_one_suggestion_of_local_steps_within_a_minute() -> None:
+    for mbit, count in (3, 1), (20, 1), (2000, 0):
+        cluster = run_of(
+            Hardware(mbit, 4),
+            Hardware(mbit, 4),
+            steps=11,
+            sync="gradients" if mbit == 20 else "auto",
+        )
+        assert str(cluster.timeline).count("start a new run with --sync updates") == count
 
 
 def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:
@@ -124,33 +156,6 @@ def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None
     check(cluster)
     assert all(machine.scripts[-1].notes >= 9 for machine in cluster.machines)
     assert 40 * 4 / seconds_of(cluster) > 2
-
-
-def test_a_slow_link_gets_local_steps_at_once() -> None:
-    cluster = run_of(Hardware(3, 4), Hardware(3, 4))
-    for machine in cluster.machines:
-        assert machine.scripts[-1].sync.why_local.startswith("even 1-bit gradients would add")
-        assert machine.scripts[-1].step == 0
-
-
-def test_a_slow_first_step_hides_a_slow_link_only_for_a_few_steps() -> None:
-    cluster = run_of(Hardware(3, 4), Hardware(3, 4), warm_up_seconds=600)
-    first, second = (machine.scripts[-1] for machine in cluster.machines)
-    assert first.sync.why_local.startswith("even 1-bit gradients would add")
-    assert 0 < first.step == second.step <= 10
-    assert first.digest() == second.digest()
-
-
-@pytest.mark.slow
-def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
-    slow = Fault("slow link", 1, step=20, seconds=3600)
-    cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,), min_bits=2)
-    first, second = (machine.scripts[-1] for machine in cluster.machines)
-    assert first.bits[0] > mode(first.bits)
-    assert first.sync.why_local == second.sync.why_local != ""
-    assert first.step == second.step
-    assert seconds_of(cluster) > 600
-    assert first.digest() == second.digest()
 
 
 def test_a_dead_machine_holds_up_the_others_for_seconds() -> None:
@@ -228,12 +233,11 @@ def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step,
 @pytest.mark.parametrize(("reachable", "gradients"), [(4, 1.5), (3, 1.5), (2, 2.0), (1, 3.0)])
 def test_machines_that_cannot_connect_own_no_shard(reachable, gradients) -> None:
     machines = (Hardware(1000, 8, is_reachable=number < reachable) for number in range(4))
-    cluster = run_of(*machines, steps=12, min_bits=4)
+    cluster = run_of(*machines, steps=12, min_bits=16)
     check(cluster)
     first = scripts_of(cluster)[0]
     sent = cluster.machines[0].link.sent - first.link_at_first_step.sent
-    assert set(first.bits) == {4}
-    assert sent / 11 / (14e6 * 4.25 / 8) == pytest.approx(gradients * 1.07, rel=0.05)
+    assert sent / 11 / (14e6 * 16.25 / 8) == pytest.approx(gradients * 1.07, rel=0.05)
     assert ("cannot all connect" in str(cluster.timeline)) == (reachable < 3)
 
 
@@ -252,18 +256,20 @@ def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
 
 @pytest.mark.slow
 def test_bad_spells_cost_bits_only_while_they_last() -> None:
-    spells = BadSpells(every=400, seconds=240, slowdown=100)
-    cluster = run_of(Hardware(2000, 4), Hardware(2000, 4, bad_spells=spells), steps=400)
+    spells = BadSpells(every=400, seconds=300, slowdown=500)
+    cluster = run_of(Hardware(20_000, 4), Hardware(20_000, 4, bad_spells=spells), steps=340)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert [mode(first.bits[at : at + 20]) for at in (150, 240, 330)] == [4, 0.5, 4]
-    assert first.step == 400
+    before, during, after = (mode(first.bits[at : at + 20]) for at in (150, 255, 320))
+    assert (before, after) == (16, 16)
+    assert during <= 1
+    assert first.step == 340
 
 
 def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:
     stalls = tuple(Fault("hang", step % 2, step, seconds=12) for step in range(5, 45, 3))
-    cluster = run_of(Hardware(2000, 4), Hardware(2000, 4), steps=50, faults=stalls)
-    assert set(scripts_of(cluster)[0].bits) == {4}
+    cluster = run_of(Hardware(20_000, 4), Hardware(20_000, 4), steps=50, faults=stalls)
+    assert set(scripts_of(cluster)[0].bits) == {16}
 
 
 @pytest.mark.slow
@@ -315,18 +321,6 @@ def test_timing_a_machine_that_stays_slow_costs_the_other_little(epoch) -> None:
     assert second.sync._candidate.standby.tries > 1
     assert first.windows.in_model == Counter(product(range(3000), range(8)))
     assert seconds_of(cluster) < 1.07 * 3000 * 0.5
-
-
-@pytest.mark.parametrize(
-    ("steps", "seconds", "gains"), [(400, 4, True), (64, 4, False), (120, 60, False)]
-)
-def test_a_newcomer_on_a_slow_link_brings_local_steps_only_if_they_gain(steps, seconds, gains):
-    late = Hardware(5, seconds, starts_at=40)
-    cluster = run_of(Hardware(1000, 4), late, steps=steps)
-    first, _ = scripts_of(cluster)
-    assert bool(first.sync.why_local) == gains
-    assert ("would end no sooner" in str(cluster.timeline)) != gains
-    assert seconds_of(cluster) < 1.01 * 4 * steps
 
 
 def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:

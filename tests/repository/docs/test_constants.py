@@ -17,7 +17,7 @@ from thinwire.algorithm.default_method import (
     orthogonalize,
 )
 from thinwire.coordination.plans import planner, ratio, slowdown, streak
-from thinwire.sync.costs import estimates, width_search
+from thinwire.sync.costs import choice, estimates
 from thinwire.sync.gradients import layout, partition, tiles, widths
 from thinwire.sync.group import quorum
 from thinwire.sync.harm import guard
@@ -68,15 +68,13 @@ QUOTED = {
         f"The first {widths.DENSE_STEPS} steps",
     ],
     "concepts/synchronous-steps": [
-        f"starts with {widths.SAFE_BITS} bits",
+        f"starts with at least {widths.SAFE_BITS} bits",
         f"over {100 * guard.LIMIT:g}% of the loss",
         f"over {100 * guard.LIMIT_BELOW_ONE_BIT:g}%",
         f"every {guard.INTERVAL}th step",
         f"after {guard.FIRST_PATIENCE + 2} steps",
-        f"for {guard.LONG_PATIENCE} steps",
-        f"saves {100 * width_search.MARGIN_SHARE:g}% of a step",
-        f"over {100 * (estimates.MIN_GAIN - 1):g}% longer than a local step",
-        f"too slow for {review.MIN_SLOW_SECONDS / 60:g} minutes",
+        f"under {100 * choice.CHEAP_SHARE:g}% of a step",
+        f"over {100 * (estimates.MIN_GAIN - 1):g}% faster",
         f"at most {partition.MAX_BUCKET / 1e6:g}M entries",
         f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
         f"for {slowdown.MIN_SECONDS:g} seconds",

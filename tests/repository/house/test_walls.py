@@ -255,7 +255,8 @@ ROOMS_OF_JOIN_MODE = {
         "shared_map", "stepper", "common", "connect",
     ),
     "script.join_mode": (
-        "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
+        "launcher", "requested", "watch", "split", "data", "process", "progress", "optimizers",
+        "synchronous",
         "stepping", "trial", "world",
     ),
 }  # fmt: skip

@@ -1,4 +1,4 @@
-"""Runs the searches for the width and the machines on modelled steps, beside every fixed choice.
+"""Runs the controller of the width and the machines on modelled steps, beside every fixed choice.
 
     python -m tests.sync.costs.model 0 2000     # how close the seeds come to the best fixed choice
 
@@ -14,15 +14,22 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from thinwire.algorithm.step_report import StepReport
+from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.slowdown import seconds_to_retry
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
-from thinwire.sync.costs.machine_search import MachineSearch
+from thinwire.sync.costs.admission import Newcomer, choose_for
+from thinwire.sync.costs.choice import Machines
+from thinwire.sync.costs.controller import Controller, Review
+from thinwire.sync.costs.estimates import HiddenTransfer, StepCosts
 from thinwire.sync.costs.steps import GroupStep, quantile
-from thinwire.sync.costs.width_search import WidthSearch
+from thinwire.sync.costs.timings import Timings
+from thinwire.sync.gradients.widths import LADDER, gradient_bytes
 from thinwire.sync.membership.review import INTERVAL_SECONDS, MAX_INTERVAL
 from thinwire.sync.reducer.frames import Report, StepSample
 
-WIDTHS = (4, 3, 1, 0.5)
+WIDTHS = LADDER
+ENTRIES = 1 << 20
+WAITS = dict.fromkeys(WIDTHS, 0)
 ALONE = 0
 STATE_BITS = 96
 
@@ -117,7 +124,7 @@ def fixed_seconds(scenario: Scenario) -> dict[float, float]:
 
 
 class Run:
-    """Follows the searches as a `Reviewer` does, and a dropped machine's retries.
+    """Follows the controller as a `Reviewer` does, and a dropped machine's retries.
 
     Attributes:
         seconds: the duration of the run.
@@ -131,17 +138,18 @@ class Run:
         self._times = StepTimes()
         self._tries = 0
         self._retry_at = 0.0
-        self._width_search = WidthSearch(4)
-        self._machine_search = MachineSearch()
+        self._scenario = scenario
+        self._was_too_slow = False
         self._is_trial = False
         self._plan = 0
         self._queued: deque[tuple[tuple[float, int], GroupStep]] = deque()
         self._unreviewed: list[GroupStep] = []
         for whole in self._steps.wholes[:3]:
             self._times.add(TimedStep(1.0, seconds=whole))
+        self._controller = Controller(Timings(self._costs(0).best_bits()))
         for step in range(scenario.steps):
             if self._retry_at and self.seconds >= self._retry_at:
-                self._readmit(step)
+                self._ask(step)
             if self._retry_at:
                 self._step_alone(step)
             else:
@@ -152,15 +160,34 @@ class Run:
         self.widths.append(ALONE)
         self._times.add(TimedStep(1.0, self._plan, seconds=self._steps.wholes[step]))
 
-    def _readmit(self, step: int) -> None:
+    def _costs(self, step: int) -> StepCosts:
+        """Returns what a run measures of its link. It does not know the time of factoring."""
+        job = self._scenario.job_at(step)
+        part, fraction = self._times.quick()
+        part *= 0.5 / fraction
+        per_byte = 4 * job.per_bit / gradient_bytes(ENTRIES, 4)
+        overlap = HiddenTransfer(job.hidden * part, 1.0)
+        return StepCosts(part, Wait(0.0, per_byte), ENTRIES, overlap=overlap, min_bits=0.0)
+
+    def _ask(self, step: int) -> None:
+        costs = self._costs(step)
+        steps_left = self._scenario.steps - step
+        newcomer = Newcomer(costs, 2 * costs.step, steps_left, was_too_slow=self._was_too_slow)
+        choice = choose_for(newcomer, WAITS, can_rehearse=False)
+        if choice.machines is not Machines.ALL:
+            self._stand_by(0.0)
+            return
         self.seconds += self._steps.transfer(step, STATE_BITS)
         self._retry_at = 0.0
         self._plan += 1
-        self._width_search = WidthSearch(self._width_search.bits)
-        self._machine_search = MachineSearch()
+        self._controller = Controller(Timings(choice.bits))
+
+    def _stand_by(self, cost: float) -> None:
+        self._tries += 1
+        self._retry_at = self.seconds + seconds_to_retry(self._tries, cost)
 
     def _step_together(self, step: int) -> None:
-        bits = self._width_search.bits
+        bits = self._controller.bits
         taken = self._steps.of(step, bits, is_split=not self._is_trial)
         self.seconds += taken.seconds
         self.widths.append(ALONE if self._is_trial else bits)
@@ -171,8 +198,8 @@ class Run:
             choice, timed = self._queued.popleft()
             if choice == (bits, self._plan):
                 self._unreviewed.append(timed)
-        period = self._machine_search.period
-        is_steady = self._width_search.is_settled and period and not self._is_trial
+        period = self._controller.timings.period
+        is_steady = period and not self._is_trial
         interval = min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)) if is_steady else 1
         if len(self._unreviewed) >= max(1, interval):
             self._review(step, self._unreviewed)
@@ -182,35 +209,34 @@ class Run:
         if self._is_trial:
             self._continue_trial(step, timed)
             return
-        before = self._width_search
-        if not before.trial:
-            self._machine_search = self._machine_search.after(timed, self._reports(), before.bits)
-        search = before.after(timed, WIDTHS, lambda bits: self._steps.transfer(step, bits))
-        self._width_search = search
-        if search.chosen != before.chosen:
-            self._machine_search = self._machine_search.afresh()
-        if search.is_settled and self._machine_search.wants_trial:
+        review = Review(self._reports(step), self._costs(step), WAITS)
+        self._controller = self._controller.after(timed, review)
+        if self._controller.wants_trial:
             self._is_trial = True
             self._plan += 1
 
     def _continue_trial(self, step: int, timed: list[GroupStep]) -> None:
-        search = self._machine_search = self._machine_search.after_trial_steps(timed)
-        if not search.trial_period:
+        controller = self._controller = self._controller.after_trial_steps(timed)
+        if not controller.trial_period:
             return
         self._is_trial = False
-        if search.has_won:
-            self._tries += 1
-            cost = self._steps.transfer(step, STATE_BITS)
-            cost += search.cost_of_trying(self._width_search.time, self._width_search.count)
-            self._retry_at = self.seconds + seconds_to_retry(self._tries, cost)
-        else:
-            self._machine_search = search.after_lost_trial()
+        if not controller.has_won:
+            self._controller = controller.after_lost_trial()
             self._plan += 1
+        elif controller.is_link_too_slow and not self._was_too_slow:
+            self._was_too_slow = True
+            self._stand_by(0.0)
+        else:
+            self._stand_by(self._steps.transfer(step, STATE_BITS) + controller.cost_of_trying)
 
-    def _reports(self) -> dict[int, Report]:
+    def _reports(self, step: int) -> dict[int, Report]:
         seconds, fraction = self._times.quick()
-        step = StepReport(self._plan, seconds, fraction, *self._times.whole())
-        return dict.fromkeys((0, 1), Report(step, is_whole_current=self._times.is_whole_current))
+        report = Report(
+            StepReport(self._plan, seconds, fraction, *self._times.whole()),
+            is_whole_current=self._times.is_whole_current,
+            steps_left=self._scenario.steps - step,
+        )
+        return dict.fromkeys((0, 1), report)
 
 
 def share_of_best(scenario: Scenario) -> float:

@@ -9,8 +9,8 @@ import pytest
 from thinwire.algorithm.step_report import StepReport
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.sync.costs.contention import first_solo_step, solo_step_role, whole_steps_alone
-from thinwire.sync.costs.machine_search import MachineSearch
-from thinwire.sync.costs.width_search import WidthSearch
+from thinwire.sync.costs.controller import Controller
+from thinwire.sync.costs.timings import Timings
 from thinwire.sync.reducer.frames import Report
 from thinwire.sync.stepper.summary import StepSummary
 
@@ -67,7 +67,7 @@ def test_one_measurement_holds_for_all_machines_on_its_kernel() -> None:
 
 def test_the_correction_of_three_machines_also_covers_their_earlier_steps() -> None:
     summary = StepSummary(StepTimes(), "")
-    reviewer = SimpleNamespace(widths=WidthSearch(4), machines=MachineSearch())
+    reviewer = SimpleNamespace(controller=Controller(Timings(4)))
     reports = {machine: report(1) for machine in range(3)}
     for step in range(31):
         summary.step_ends(float(step))

@@ -7,7 +7,6 @@ import pytest
 import torch
 from torch import nn, optim
 
-from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
 from thinwire.sync.harm.probe import HarmProbe
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.means import Means
@@ -41,6 +40,8 @@ def cost_of(optimizer, mean, number=0, loss=LOSS, loss_scale=1.0, clipping=1.0):
     for p in mean.params:
         p.grad *= clipping / loss_scale
     probe.optimizer_steps([optimizer])
+    optimizer.step()
+    probe.step_ends()
     for p in mean.params:
         p.grad /= clipping
     return probe.reading()
@@ -62,6 +63,8 @@ def gain_of_step(optimizer, mean):
         partial(optim.AdamW, lr=0.01, weight_decay=0),
         partial(optim.Adam, lr=torch.tensor(0.01), fused=True),
         partial(optim.RMSprop, lr=0.01, momentum=0.5),
+        partial(optim.Rprop, lr=0.01, step_sizes=(0.01, 0.01)),
+        partial(optim.Adafactor, lr=1e-4, eps=(None, 100.0)),
     ],
 )
 def test_a_residual_of_one_gradient_costs_what_one_step_gains(make_optimizer) -> None:
@@ -83,9 +86,45 @@ def test_a_loss_scale_changes_nothing_and_clipping_shrinks_the_cost() -> None:
     assert cost_of(optimizer, mean, clipping=0.25).cost == pytest.approx(plain / 4)
 
 
-@pytest.mark.parametrize(("kind", "loss"), [(optim.Adadelta, 1), (optim.Rprop, 1), (optim.SGD, 0)])
-def test_an_unknown_optimizer_or_a_loss_of_zero_cannot_be_judged(kind, loss) -> None:
-    assert not cost_of(*trained(kind), loss=loss).is_known
+def test_a_loss_of_zero_cannot_be_judged() -> None:
+    assert not cost_of(*trained(optim.SGD), loss=0).is_known
+
+
+class HiddenAdam(optim.Optimizer):
+    """Takes Adam's steps. Its `lr` means nothing, and its second moment is scaled or hidden."""
+
+    def __init__(self, params, moment_scale):
+        super().__init__(params, {"lr": 1.0})
+        self._adam = optim.Adam(params, 0.01)
+        self._moment_scale = moment_scale
+
+    def step(self):
+        self._adam.step()
+        for p, state in self._adam.state.items() if self._moment_scale else ():
+            self.state[p]["exp_avg_sq"] = self._moment_scale * state["exp_avg_sq"]
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "gain"),
+    [
+        (partial(optim.SGD, lr=0.01, momentum=0.9), 0.1),
+        (partial(optim.Adam, lr=0.01), 0.01 / 3),
+        (partial(HiddenAdam, moment_scale=1e-12), 0.01 / 3),
+        (partial(HiddenAdam, moment_scale=0), 0.01 / 3),
+    ],
+    ids=["momentum", "Adam", "as Prodigy", "as 8-bit Adam"],
+)
+def test_a_step_on_noisy_gradients_shows_all_later_steps(make_optimizer, gain) -> None:
+    torch.manual_seed(0)
+    params = [nn.Parameter(torch.zeros(64, 64))]
+    optimizer = make_optimizer(params)
+    for _ in range(200):
+        optimizer.step()
+        params[0].grad = 3 * torch.randn(64, 64)
+    mean = GradientMean(params)
+    mean.residuals[0].copy_(params[0].grad.flatten())
+    expected = gain * params[0].grad.square().sum().item() / LOSS
+    assert cost_of(optimizer, mean).cost == pytest.approx(expected, rel=0.15)
 
 
 def test_a_skipped_step_has_no_reading() -> None:
@@ -103,20 +142,3 @@ def test_a_mask_that_begins_later_gets_a_dense_mean_without_a_residual() -> None
     assert not masked.shapes[0].is_matrix
     assert not masked.residuals[0].any()
     assert means.of(0, params, True) is masked
-
-
-def test_only_classifiers_and_fine_tunings_are_of_a_tolerant_kind() -> None:
-    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 2))
-    output = model(torch.ones(3, 8))
-    functional = nn.functional
-
-    def is_tolerant(loss, kind=optim.Adam):
-        return not why_intolerant([kind(model.parameters())], [model], ends_in(loss, CLASS_LOSS))
-
-    class_loss = functional.cross_entropy(output, torch.zeros(3).long()) / 2
-    assert is_tolerant(class_loss)
-    assert not is_tolerant(class_loss, optim.LBFGS)
-    assert not is_tolerant(functional.binary_cross_entropy_with_logits(output, output.detach()))
-    assert not is_tolerant(output.square().mean())
-    model[0].requires_grad_(False)
-    assert is_tolerant(output.square().mean())

@@ -55,7 +55,7 @@ from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire.cli.reach import find_listener
 from thinwire.cli.shells import for_any_machine, quoted
 from thinwire.coordination.machine import trial
-from thinwire.coordination.machine.channel import RESTART, FolderChannel, Status
+from thinwire.coordination.machine.channel import FolderChannel
 from thinwire.transport.listener import open_place
 from thinwire.transport.listener.address import SCHEME, Address
 
@@ -371,14 +371,7 @@ class _RealCommand:
         reminder = threading.Timer(ALONE_TIMEOUT, self._host.mention_firewall, [self.channel])
         reminder.start()
         try:
-            code = self._child.run(self._host.words, environment)
-            if self.channel.has(RESTART) and not self.channel.is_stopping():
-                # Heartbeats continue, so to the other machines this looks like a slow start.
-                LOG.info("the command starts again from step 0, to shard its data")
-                self.channel.report(Status())
-                self._child = Child(self.channel, self._host.stop_arrives)
-                code = self._child.run(self._host.words, environment)
-            return code
+            return self._child.run(self._host.words, environment)
         finally:
             reminder.cancel()
             remove_fast_forward_files(self.channel.folder)

@@ -35,7 +35,6 @@ from thinwire.cli.join.registry import (
 from thinwire.cli.join.shutdown import Shutdown
 from thinwire.coordination.machine.channel import (
     NO_PEER_PORT,
-    RESTART,
     SYNCHRONOUS,
     ClusterView,
     Peer,
@@ -177,16 +176,12 @@ class Supervisor:
         disconnected, and the next poll tries again.
         """
         has_failed = False
-        has_restarted = False
         while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_change):
             self._system.wait(self._wake, self._sleep_seconds)
             self._wake.clear()
             now = self._system.monotonic()
             self._measure(now)
             self.shutdown.kill_if_overdue(now)
-            if not has_restarted and self._channel.has(RESTART):
-                has_restarted = True
-                self._command.kill()  # `Command.run` sees the flag, and restarts the command.
             if self._final_state is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.

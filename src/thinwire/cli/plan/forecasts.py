@@ -1,4 +1,4 @@
-"""Forecasts a run from trials of its command, by the rules with which a run chooses its steps."""
+"""Forecasts a run from trials of its command, by the rules with which a run chooses its width."""
 
 from __future__ import annotations
 
@@ -13,13 +13,7 @@ from thinwire.coordination.machine.trial import TrialResult
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.local_steps.simulate.plan import USUAL_STEPS, Job
 from thinwire.local_steps.simulate.plan_auto import link_to_store
-from thinwire.sync.costs.estimates import (
-    LOCAL,
-    StepCosts,
-    best_bits,
-    expected_overlap,
-    expected_wait,
-)
+from thinwire.sync.costs.estimates import StepCosts, expected_overlap, expected_wait
 from thinwire.sync.gradients.widths import SAFE_BITS
 
 LINKS = {
@@ -36,13 +30,15 @@ class RunForecast(NamedTuple):
 
     Args:
         speedup: the steps per second, over those of the first machine alone.
-        bits: the width that the run would choose; 0 for local steps.
+        bits: the width that the run would choose; 0 if the script needs local steps.
         bottleneck: what costs the most time, beyond an ideal share of the computation.
+        local_speedup: the speedup with local steps, which `--sync updates` asks for.
     """
 
     speedup: float
     bits: float
     bottleneck: str
+    local_speedup: float
 
 
 def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
@@ -62,14 +58,14 @@ def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
     coding: dict[float, float] = {}
     for width, seconds in (pair for trial in active for pair in trial.coding):
         coding[width] = max(seconds, coding.get(width, 0.0))
-    bits: float = LOCAL
-    if not local_trial.why_local:
-        costs = _step_costs(job, local_trial, coding)
-        bits = best_bits(costs, may_be_local=not local_trial.why_intolerant)
-    if bits == LOCAL:
-        waiting = joined_plan(job, "listener")[0].seconds / job.steps - computing
+    local_seconds = joined_plan(job, "listener")[0].seconds / job.steps
+    if local_trial.why_local:
+        bits = 0.0
+        waiting = local_seconds - computing
         compressing = 0.0
     else:
+        costs = _step_costs(job, local_trial, coding)
+        bits = costs.best_bits()
         waiting = costs.link.latency + costs.transfer(bits) - costs.hidden(bits)
         compressing = coding[bits]
     seconds = computing + waiting + compressing
@@ -78,7 +74,8 @@ def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
     bottleneck = max(losses, key=losses.__getitem__)
     if losses[bottleneck] <= SMALL_LOSS * seconds:
         bottleneck = "none"
-    return RunForecast(local_trial.whole_seconds / seconds, bits, bottleneck)
+    whole = local_trial.whole_seconds
+    return RunForecast(whole / seconds, bits, bottleneck, whole / local_seconds)
 
 
 def _step_costs(job: Job, local_trial: TrialResult, coding: dict[float, float]) -> StepCosts:

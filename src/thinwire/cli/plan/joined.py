@@ -31,22 +31,18 @@ from thinwire.local_steps.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.local_steps.simulate.plan_auto import joined_forecast, link_to_store
 from thinwire.sync.costs.estimates import (
     DEFAULT_MIN_BITS,
-    LOCAL,
+    STATE_BYTES,
     StepCosts,
-    best_bits,
     expected_overlap,
     expected_wait,
     factoring_seconds,
     gradients_on_link,
-    why_local,
 )
 from thinwire.sync.gradients import widths
 
 WIDTH = 78
 IF_TOLERATED = "Without --min-bits, the run takes so few bits only while they cost the loss little"
 BUCKET = "s3://team/run"
-STATE_BYTES = 12
-"""Bytes per parameter for the weight and Adam's state, in float32."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +97,7 @@ class JoinedPlan:
         first_step_seconds_with_model: the time until the first step if all machines but one must
             receive the model, in float32.
         store_bytes: the peak size of the run's store.
-        sync: the `--sync` value that machines would choose if they split their steps.
+        sync: the `--sync` value that a run has by default.
         synchronous: the forecast for the same job with synchronous steps; None through a bucket.
     """
 
@@ -163,7 +159,7 @@ def joined_plan(
         costs = _step_costs(job, min_bits)
         plan = replace(
             plan,
-            sync="updates" if best_bits(costs) == LOCAL else "gradients",
+            sync="gradients",
             synchronous=_synchronous_plan(job, costs, machines),
         )
     return plan, whole
@@ -189,9 +185,7 @@ def _step_costs(job: Job, min_bits: float | None) -> StepCosts:
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
     """Returns the plan with synchronous steps; `machines` is the speed-up without any wait."""
-    bits = best_bits(costs)
-    if bits == LOCAL:  # Then only `--sync gradients` gives synchronous steps.
-        bits = best_bits(costs, may_be_local=False)
+    bits = costs.best_bits()
     gradient_bytes = widths.gradient_bytes(costs.entries, bits) + 8 * job.channels
     wait = costs.link.of(gradient_bytes) - costs.hidden(bits)
     wait += costs.factoring if widths.is_low_rank(bits) else 0.0
@@ -256,20 +250,18 @@ def show_joined(
     if plan.synchronous is None:
         _show_rows(local)
     else:
-        ways = {
-            "gradients": ("Synchronous steps", _synchronous_rows(plan.synchronous, job, length)),
-            "updates": ("Local steps", local),
-        }
-        echo(textwrap.fill(_choice_in_words(plan, job, speeds, min_bits), WIDTH))
-        for sync in sorted(ways, key=lambda each: each != plan.sync):
-            name, rows = ways[sync]
-            echo(f"\n{name} (--sync {sync}):")
-            _show_rows(rows)
+        echo("Synchronous steps (the default):")
+        _show_rows(_synchronous_rows(plan.synchronous, job, length))
+        echo("\nLocal steps (--sync updates), which give a different model:")
+        _show_rows(local)
+    option = _recommended_option(plan, min_bits)
+    if option is None:
+        echo("\nTrain this job on one machine.")
+        return
     echo("\nPut this before the command that works on each machine alone:\n")
     if plan.through == "listener":
         # Numbered machines would shard their data, and so never take synchronous steps.
-        minimum = f" --min-bits {min_bits:g}" if min_bits else ""
-        echo(f"    thinwire run --listen 7077 --machines {job.workers}{minimum}")
+        echo(f"    thinwire run --listen 7077 --machines {job.workers}{option}")
         joins = command_line(["thinwire", "run"], variables={VARIABLE: "..."})
         echo(f"    {joins}    # with the invitation of the first")
     else:
@@ -284,19 +276,11 @@ def _show_rows(rows: dict[str, str]) -> None:
         echo(textwrap.fill(text, WIDTH, initial_indent=f"{name:13}", subsequent_indent=" " * 13))
 
 
-def _choice_in_words(
-    plan: JoinedPlan, job: Job, speeds: tuple[float, ...], min_bits: float | None
-) -> str:
-    if plan.sync == "gradients":
-        return (
-            "The run would take synchronous steps. That needs a script whose steps can be split; "
-            "any other takes local steps."
-        )
-    fastest, _ = _on_fastest(job, speeds)
-    return (
-        f"The run would take local steps, since {why_local(_step_costs(fastest, min_bits))}. That "
-        "needs a classifier, a language model or a fine-tuning."
-    )
+def _recommended_option(plan: JoinedPlan, min_bits: float | None) -> str | None:
+    """Returns the option of a run that is expected to gain; None if no run is."""
+    if plan.synchronous is not None and plan.synchronous.speedup >= MIN_SPEEDUP:
+        return f" --min-bits {min_bits:g}" if min_bits else ""
+    return " --sync updates" if plan.speedup >= MIN_SPEEDUP else None
 
 
 def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:

@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 from typer import echo
 
+from thinwire.algorithm.forecast import MIN_SPEEDUP
 from thinwire.base.link import Link
 from thinwire.base.log import show_log
 from thinwire.base.units import format_rate, format_seconds, format_size
@@ -21,9 +22,12 @@ from thinwire.cli.plan.forecasts import LINKS, RunForecast, forecast_run
 from thinwire.cli.plan.trial import MeasuredHost, measure_command
 from thinwire.cli.shells import command_line
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, TrialResult
+from thinwire.sync.costs.estimates import MIN_GAIN
 from thinwire.sync.gradients.widths import format_width
 
 WIDTH = 78
+USUAL_LINK = "1 Gbit/s"
+FASTER_LINK = f": a second one at {USUAL_LINK} would not speed it up"
 BOTTLENECKS = {
     "link": "the machines wait for each other's gradients",
     "compression": "a step is too short for the work of packing and unpacking its gradient",
@@ -66,12 +70,35 @@ def plan_command(
     _show_rows(rows)
     if forecasts:
         _show_table(forecasts)
-    if max((each.speedup for row in forecasts.values() for each in row.values()), default=0) <= 1:
-        echo("\nTrain this job on one machine.")
+    _recommend(forecasts, command, hosts)
+
+
+def _recommend(
+    forecasts: dict[str, dict[str, RunForecast]],
+    command: Sequence[str],
+    hosts: HostOptions,
+) -> None:
+    """Prints a command for each kind of steps that should gain, with the hosts that help."""
+    rows = [*forecasts.values()]
+    if not hosts.names:  # The command names one further PC, which is likely to be on Ethernet.
+        rows = [{USUAL_LINK: row[USUAL_LINK]} for row in rows[:1]]
+    # The row with index n has the first n + 1 hosts.
+    cells = [forecast for row in rows for forecast in row.values()]
+
+    def run_command(speedups: list[float], *options: str) -> str:
+        helpful = hosts._replace(names=hosts.names[: 1 + speedups.index(max(speedups))])
+        words = helpful.words() if hosts.names else ["--hosts", "pc2"]
+        return command_line(["thinwire", "run", *words, *options, *command])
+
+    speedups = [cell.speedup if cell.bits else 0.0 for cell in cells]
+    if max(speedups, default=0.0) >= MIN_SPEEDUP:
+        echo(f"\nTo train:  {run_command(speedups)}")
     else:
-        options = hosts.words() if hosts.names else ["--hosts", "pc2"]
-        words = ["thinwire", "run", *options, *command]
-        echo(f"\nTo train:  {command_line(words)}")
+        echo(f"\nTrain this job on one machine{'' if hosts.names or not rows else FASTER_LINK}.")
+    local_speedups = [cell.local_speedup for cell in cells]
+    if max(local_speedups, default=0.0) >= MIN_GAIN * max([1.0, *speedups]):
+        echo(f"Local steps would reach {max(local_speedups):.1f}x, but give a different model:")
+        echo(f"           {run_command(local_speedups, '--sync', 'updates')}")
 
 
 def _of_equal_machines(local_trial: TrialResult) -> dict[str, dict[str, RunForecast]]:
@@ -100,9 +127,11 @@ def _facts(trial: TrialResult) -> dict[str, str]:
     units = "samples" if trial.unit == "sample" else "micro-batches"
     split = f"yes, by the {trial.items} {units} of a step"
     if trial.why_alone:
-        split = f"no, since {trial.why_alone}. Other machines could only shard the data"
+        split = (
+            f"no, since {trial.why_alone}. Other machines need --batch keep, which shards the data"
+        )
     elif trial.why_local:
-        split += f". It takes local steps, since {trial.why_local}"
+        split += f". It needs --sync updates, since {trial.why_local}"
     times = [f"{format_seconds(trial.whole_seconds)} whole"]
     for fraction, seconds in reversed(trial.parts[:-1]):
         times.append(f"{format_seconds(seconds)} for {Fraction(fraction).limit_denominator(16)}")
@@ -115,8 +144,7 @@ def _facts(trial: TrialResult) -> dict[str, str]:
 
 
 def _tolerance(trial: TrialResult) -> str:
-    local_steps = "but no local steps" if trial.why_intolerant else "and local steps"
-    return f"{format_width(trial.min_bits)} per gradient element in its first steps, {local_steps}"
+    return f"{format_width(trial.min_bits)} per gradient element in its first steps"
 
 
 def _memory(result: TrialResult) -> str:
@@ -157,4 +185,5 @@ def _cell(forecast: RunForecast) -> str:
         f"{forecast.bits:g} bit{'s' * (forecast.bits != 1)}" if forecast.bits else "local steps"
     )
     bottleneck = "" if forecast.bottleneck == "none" else f"\n{forecast.bottleneck}"
-    return f"{forecast.speedup:.1f}x, {method}{bottleneck}"
+    local = f"\nlocal steps: {forecast.local_speedup:.1f}x" if forecast.bits else ""
+    return f"{forecast.speedup:.1f}x, {method}{bottleneck}{local}"

@@ -6,7 +6,6 @@
     stopping        exists once the launcher or the script has seen a signal to stop
     halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
-    restart         the script has saved nothing yet, and must start again with sharded data
     undecided       from the launcher: the run may yet be replaced by a new experiment
     new_experiment  why the script cannot continue the run, and must start again in a new one
     synchronous     exists while the script takes synchronous steps, which need no particular store
@@ -46,7 +45,6 @@ RUNNING: tuple[State, ...] = ("starting", "training")
 STOPPING = "stopping"
 HALTED = "halted"
 NOTIFIED = "notified"
-RESTART = "restart"
 UNDECIDED = "undecided"
 NEW_EXPERIMENT = "new_experiment"
 INPUTS = "inputs"
@@ -141,43 +139,40 @@ class ExchangeStatus(NamedTuple):
 
 
 class CompressionStatus(NamedTuple):
-    """What compression has done to a training with synchronous steps.
+    """The widths that a training with synchronous steps has used.
 
     Args:
         steps: the number of steps at each width (bits per gradient element), the widest first.
-        cost: the estimated share of the loss that compression has cost; None if it is unknown.
     """
 
     steps: Mapping[float, int]
-    cost: float | None = None
 
     def numbers(self) -> list[float]:
-        """Returns [cost or -1, width, steps, width, steps, ...]; [] before the first step."""
+        """Returns [-1, width, steps, width, steps, ...]; [] before the first step.
+
+        Stored heartbeats of earlier releases have another number in the first place.
+        """
         pairs = [number for pair in self.steps.items() for number in pair]
-        return [-1.0 if self.cost is None else round(self.cost, 5), *pairs] if pairs else []
+        return [-1.0, *pairs] if pairs else []
 
     @staticmethod
     def of(numbers: Sequence[float]) -> CompressionStatus:
         """Parses the result of `numbers`."""
         steps = dict(zip(numbers[1::2], map(int, numbers[2::2]), strict=False))
-        return CompressionStatus(steps, numbers[0] if numbers and numbers[0] >= 0 else None)
+        return CompressionStatus(steps)
 
     def __str__(self) -> str:
-        """Describes the widths and their cost.
+        """Describes the widths.
 
         Example:
-            >>> print(CompressionStatus({4: 12, 1: 1200}, 0.0031))
-            12 steps at 4 bits, 1,200 at 1 bit; estimated cost: 0.3% of the loss
+            >>> print(CompressionStatus({4: 12, 1: 1200}))
+            12 steps at 4 bits, 1,200 at 1 bit
         """
         counts = [f"{steps:,}" for steps in self.steps.values()]
         if counts:
             counts[0] += " step" if counts[0] == "1" else " steps"
         names = (f"{bits:g} bit{'' if bits == 1 else 's'}" for bits in self.steps)
-        widths = ", ".join(f"{count} at {name}" for count, name in zip(counts, names, strict=True))
-        if self.cost is None:
-            return f"{widths}; their cost could not be measured"
-        share = f"{self.cost:.1%}" if self.cost >= 0.001 else "under 0.1%"
-        return f"{widths}; estimated cost: {share} of the loss"
+        return ", ".join(f"{count} at {name}" for count, name in zip(counts, names, strict=True))
 
 
 class Peer(NamedTuple):

@@ -34,7 +34,6 @@ class TrialResult(NamedTuple):
         needed_bytes, free_bytes: the memory that thinwire adds on that device, and what is free.
         failure: why nothing could be measured; otherwise "".
         min_bits: the fewest bits that the job has tolerated.
-        why_intolerant: why the job would not take local steps by default; otherwise "".
     """
 
     parameters: int = 0
@@ -53,7 +52,6 @@ class TrialResult(NamedTuple):
     free_bytes: int = 0
     failure: str = ""
     min_bits: float = 4
-    why_intolerant: str = ""
 
     @property
     def text(self) -> str:

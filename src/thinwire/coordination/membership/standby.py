@@ -46,6 +46,10 @@ class Standby:
             self._has_logged = True
             _log_standby(trainers, reason)
 
+    def end_at(self, time: float) -> None:
+        """Replaces the time of the next try."""
+        self._until = time
+
     def end_if_due(self, running: Collection[int], time: float) -> None:
         """Ends the wait if its time is over, or if one of the trainers is not running."""
         if time >= self._until or not self.trainers.issubset(running):

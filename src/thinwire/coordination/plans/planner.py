@@ -19,7 +19,6 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from thinwire.algorithm.step_report import StepReport
-from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS, Plan, plans_in, stored_plans
 from thinwire.coordination.plans.ratio import (
     EQUAL_IF_ESTIMATED,
@@ -131,6 +130,7 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
     """Returns the assignment after a round of H steps.
 
     Example:
+        >>> from thinwire.coordination.plans.cut import Cut
         >>> first = Assignment.of([Plan.of_all("micro-batch", (1, 1))])
         >>> reports = {m: StepReport(0, t, 0.5, unread=(0, 8)) for m, t in enumerate((0.1, 0.3))}
         >>> plan = replan(first, reports, Workload([1, 1], cut=Cut("micro-batch", 8)), H=8).newest
@@ -141,7 +141,7 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
     if plan.splits_steps and work.cut.unit == "batch":
         return before  # A later training of the script cannot be split.
     if plan.splits_steps:
-        balance = _balance_of_split_steps(before, reports, work.cut, H)
+        balance = _balance_of_split_steps(before, reports, work, H)
     else:
         balance = _balance_of_whole_steps(before, reports, work, H)
     plans = before.plans
@@ -171,7 +171,9 @@ def only_among(
     if not unread:
         return None
     speeds = _speeds_of_members(plan, {machine: reports[machine] for machine in machines})
-    next_plan = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=how)
+    next_plan = beginning_at(plan, shares_for(speeds, work.cut, work.kept), unread, work)._replace(
+        how=how
+    )
     plans = (*before.plans, next_plan)
     return Assignment(plans, _awaited(plans, (), reports))
 
@@ -187,7 +189,7 @@ def after_trial(before: Assignment, reports: Reports, work: Workload) -> Assignm
     earlier = before.plans[-2]
     if earlier.active_machines != [*reports]:
         speeds = [float(machine in reports) for machine in range(len(earlier.shares))]
-        earlier = earlier._replace(shares=shares_for(speeds, work.cut), how="")
+        earlier = earlier._replace(shares=shares_for(speeds, work.cut, work.kept), how="")
     next_plan = beginning_at(before.newest, earlier.shares, unread, work)
     plans = (*before.plans, next_plan._replace(members=tuple(reports), how=earlier.how))
     return Assignment(plans, _awaited(plans, (), reports))
@@ -196,7 +198,9 @@ def after_trial(before: Assignment, reports: Reports, work: Workload) -> Assignm
 # Speeds.
 
 
-def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: int) -> Balance:
+def _balance_of_split_steps(
+    before: Assignment, reports: Reports, work: Workload, H: int
+) -> Balance:
     """Returns the balance of a plan that splits each step, after a round of H steps.
 
     The balance is empty if a machine with a share has no step time under the newest plan. If the
@@ -204,6 +208,7 @@ def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: i
     only once the imbalance has lasted long enough to justify new shares.
     """
     plan = before.newest
+    cut = work.cut
     whole_steps = []
     for machine, share in enumerate(plan.shares):
         report = reports.get(machine, StepReport())
@@ -216,7 +221,7 @@ def _balance_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: i
         return Balance(is_balanced=True)
     speeds = relative_speeds(whole_steps)
     current_time = step_time(cut.sizes(plan.shares), speeds)
-    speedup = current_time / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
+    speedup = current_time / step_time(cut.sizes(shares_for(speeds, cut, work.kept)), speeds)
     has_equal_shares = len(set(plan.shares) - {0}) == 1
     if speedup < (MIN_SPEEDUP if has_equal_shares else MIN_REFINEMENT):
         return Balance(is_balanced=True)
@@ -305,7 +310,7 @@ def beginning_at(
 
 def _shares_for(plan: Plan, speeds: Sequence[float], work: Workload) -> tuple[int, ...]:
     if plan.splits_steps:
-        return shares_for(speeds, work.cut)
+        return shares_for(speeds, work.cut, work.kept)
     return step_ratio_for([speed / max(speeds) for speed in speeds], work)
 
 

@@ -40,6 +40,7 @@ class Workload(NamedTuple):
         cut: how a step can be split.
         has_shards: whether a loader is sharded, so that all machines end their epochs together.
         is_elastic: whether machines may join and leave, even if steps are not split.
+        kept: a machine that keeps a share of split steps, however slow it is.
     """
 
     samples: Sequence[int]
@@ -48,6 +49,7 @@ class Workload(NamedTuple):
     cut: Cut = Cut("batch")
     has_shards: bool = True
     is_elastic: bool = False
+    kept: int | None = None
 
 
 def relative_speeds(

@@ -13,14 +13,19 @@ from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.ratio import TOLERANCE
 
 
-def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
+def shares_for(speeds: Sequence[float], cut: Cut, kept: int | None = None) -> tuple[int, ...]:
     """Returns the shares that minimize the step time; 0 for a machine that would slow steps down.
+
+    The machine `kept` gets a share however slow it is, unless its speed is 0.
 
     Example:
         >>> [shares_for([1, 1 / 3], Cut("micro-batch", items)) for items in (8, 2)]
         [(3, 1), (1, 0)]
+        >>> shares_for([1, 1 / 3], Cut("micro-batch", 2), kept=1)
+        (1, 1)
     """
-    fastest = sorted(range(len(speeds)), key=lambda machine: -speeds[machine])[: cut.capacity]
+    present = [machine for machine, speed in enumerate(speeds) if speed]
+    fastest = sorted(present, key=lambda m: (m != kept, -speeds[m]))[: cut.capacity]
     speeds = [speed if machine in fastest else 0 for machine, speed in enumerate(speeds)]
     if len(set(speeds) - {0}) == 1:
         return tuple(int(speed > 0) for speed in speeds)
@@ -28,7 +33,11 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
     min_bundles = cut.least // cut.multiple
     # Each candidate leaves out the machines below some speed. The order prefers more machines.
     candidates = [
-        _filled([s if s >= slowest else 0 for s in speeds], bundles, min_bundles)
+        _filled(
+            [s if s >= slowest or m == kept else 0 for m, s in enumerate(speeds)],
+            bundles,
+            min_bundles,
+        )
         for slowest in sorted(set(speeds) - {0})
     ]
     shortest = min(step_time(shares, speeds) for shares in candidates)

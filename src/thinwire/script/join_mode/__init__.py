@@ -3,6 +3,7 @@
 Each module or subpackage imports only those listed above it:
 
     launcher.py   the channel to the machine's launcher
+    requested.py  the kind of steps that the command asks for
     watch/        what the script is doing: training or evaluating, and with which loader
     split/        how the script's steps can be split, and this machine's part of a batch
     data/         the sweeps over the script's loaders, which are split or sharded
@@ -14,7 +15,7 @@ Each module or subpackage imports only those listed above it:
     trial/        measures the script for `thinwire plan`
     world.py      passes the script's events on to both kinds of steps
 
-Every process of a command imports the first four, so they import nothing heavy.
+Every process of a command imports the first five, so they import nothing heavy.
 
 Terms that these modules share:
 

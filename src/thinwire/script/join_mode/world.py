@@ -27,6 +27,7 @@ from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.coordination.machine import trial
 from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
+from thinwire.coordination.plans.plan import Plan
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.worker.held import params_of
@@ -39,7 +40,6 @@ from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.experiment import confirm_run
-from thinwire.script.join_mode.process.fallback import fall_back
 from thinwire.script.join_mode.process.first_result import FirstLoss
 from thinwire.script.join_mode.process.machine import (
     own_ranks,
@@ -121,7 +121,9 @@ class JoinedWorld(World):
         self._activity.loaded_position = self.optimizer_registry.loaded_position
         self.wrappers = DDPTracker(self.follower)
         self.local = LocalStepping(self.optimizer_registry, self.wrappers, self._train_mode)
-        self.synchronous = SynchronousStepping(self.optimizer_registry, self.local)
+        self.synchronous = SynchronousStepping(
+            self.optimizer_registry, self.local, is_trial=trial.VARIABLE in os.environ
+        )
         # `attach` tries them in this order.
         self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
         if (channel := launcher_channel()) is not None:
@@ -135,8 +137,6 @@ class JoinedWorld(World):
         self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
-        if not data.is_elastic:
-            data.splitter.fall_back = partial(fall_back, data)
         ON_ROUNDS.append(self._rounds_begin)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
@@ -219,8 +219,6 @@ class JoinedWorld(World):
         check = self.optimizer_registry.training_check
         if check is not None and not self._activity.counts.backward:
             check.first_loss = FirstLoss.of(losses, self.synchronous.scaler())
-        if self._activity.has_new_optimizer or not self._activity.counts.steps:
-            self.synchronous.look_at_loss(losses)
         self._activity.on_backward()
         if self._data.splits_steps:
             self._data.splitter.look_at(losses)
@@ -333,11 +331,16 @@ class JoinedWorld(World):
             )
 
     def cannot_share(self, reason: str) -> None:
-        """Lets the first machine train alone, or raises if the machines must start together."""
+        """Lets the first machine train alone, or raises if the machines must shard the data."""
         data = self._data
         channel = launcher_channel()
-        if not data.is_elastic or (data.machine and channel is None):
+        if data.splitter.may_shard or (data.machine and channel is None):
             raise ConfigError(reason)
+        if not data.is_elastic:  # The other machines wait for this one's shape.
+            data.shapes()
+            data.step_sampler.plans = [
+                Plan.equal(data.plans[-1].unit, [data.machine], data.machines)
+            ]
         # Any machine but number 0 stands by while machines with lower numbers train.
         if data.machine and channel is not None and not self._is_unshared:
             waiting = partial(await_earlier_machines, data.machine, channel, reason)
@@ -367,9 +370,9 @@ class JoinedWorld(World):
             warn_once("whole-steps", OWN_GROUP)
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Gives an optimizer synchronous steps if it can take them, and otherwise local steps."""
+        """Gives an optimizer synchronous steps, or local steps if the run takes those."""
         follower = self.follower
-        plain = follower.deferred.pop(optimizer, None) or follower.synchronous.pop(optimizer, None)
+        plain = follower.deferred.pop(optimizer, None)
         if plain is not None:
             self.local.take_over(cast(CountedSteps, plain), optimizer, models)
             return
@@ -392,7 +395,6 @@ class JoinedWorld(World):
             why_alone=why_alone,
             why_local=self.local.why_local,
             total_steps=total_steps,
-            why_intolerant=session.why_intolerant if session else "",
         )
 
     def before_step(self, rounds: ScriptRounds) -> bool:
@@ -408,7 +410,7 @@ class JoinedWorld(World):
             kind.script_has_ended()
         if self.reporter is not None:
             session = self.synchronous.session
-            is_behind = session is not None and not session.why_local and session.replica.is_behind
+            is_behind = session is not None and session.replica.is_behind
             self.reporter.script_ends(is_behind)
         self.follower.saves.post()
         self.follower.saves.compare()

@@ -258,6 +258,7 @@ def machine_data() -> MachineData:
     """Returns the object that shards this process's data between the machines."""
     from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
     from thinwire.script.join_mode.data.loaders import MachineData
+    from thinwire.script.join_mode.requested import asks_for_local_steps
     from thinwire.transport.listener.address import SCHEME
 
     def plans(*args: Any) -> Any:
@@ -290,6 +291,7 @@ def machine_data() -> MachineData:
         splits,
         is_elastic,
         agree if options["seed"] & KEEPS_SCRIPT_RNG else None,
+        takes_local_steps=asks_for_local_steps(),
     )
     data.splitter.begins_whole |= options["where"].startswith(SCHEME)
     return data

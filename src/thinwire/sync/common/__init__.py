@@ -6,7 +6,6 @@ carried.py    finds a state that a model carries between batches, such as an RNN
 objects.py    the user's objects, as the state that a joining machine receives
 wrappers.py   finds the optimizer behind a wrapper of Accelerate or Fabric
 memory.py     checks that the GPU has room for the gradient buffers
-tolerance.py  tells from the kind of a job whether it bears noise in its updates
 skips.py      lets any optimizer skip a step whose gradient is not finite
 catch_up.py   follows a script through the steps that the run has taken without it
 held_output.py  holds back the checkpoints and metrics that it writes meanwhile

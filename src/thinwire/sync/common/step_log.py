@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.base.ending import ending_error
-from thinwire.base.log import LOG
-from thinwire.base.platforms import native
 from thinwire.base.system import REAL
 from thinwire.base.warning import LOGGED, log_warning
 from thinwire.coordination.machine.channel import CompressionStatus, Status
@@ -83,16 +81,6 @@ class StepLog:
                     self._log.write("note", text=f"compression: {text}")
                 self._log.__exit__(None, ending_error(), None)
         self._is_closed = True
-
-    def make_way(self) -> None:
-        """Closes and renames the file, so that the log of local steps can take its name."""
-        log = None if self._is_closed else self._log
-        self.close()
-        if log is not None and log.file.is_file() and not log.file.is_symlink():
-            new_path = log.file.with_stem(f"{log.file.stem}-synchronous")
-            with suppress(OSError):
-                native.replace(log.file, new_path)
-                LOG.info("the log of the steps so far is now %s", new_path)
 
     def _open(self, step: int) -> RunLog:
         return RunLog(

@@ -32,7 +32,6 @@ from thinwire.coordination.plans.timer import StepTimes
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
-from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.connect.variables import Numbers, VariableWatch
 from thinwire.sync.costs.admission import TrainingEstimates
@@ -91,7 +90,7 @@ class LoopReplica:
         variables: watches the script's own variables.
         variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
-        why_intolerant: why noise may harm the training, or ""; None before the first step.
+        steps_left: the number of steps that the loops still expect to take; None if unknown.
         times: the durations of the latest steps.
         means: the gradient means, numbered 0 for all optimizers together, or else 1 + an
             optimizer's index.
@@ -109,7 +108,7 @@ class LoopReplica:
         self.variables = VariableWatch()
         self.variables_of_run: Numbers = {}
         self.joined_at = 0
-        self.why_intolerant: str | None = None
+        self.steps_left: int | None = None
         self.times = StepTimes()
         self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(
@@ -209,13 +208,7 @@ class LoopReplica:
 
     def estimates(self) -> TrainingEstimates:
         exchanges = max(1, self.exchanges_of_step())
-        return TrainingEstimates(exchanges=exchanges, why_intolerant=self.why_intolerant or "")
-
-    def look_at_loss(self, loss: object) -> None:
-        """Tells the kind of the job from the loss of its first step."""
-        has_class_loss = ends_in(loss, CLASS_LOSS)
-        objects = self.objects
-        self.why_intolerant = why_intolerant(objects.optimizers, objects.modules(), has_class_loss)
+        return TrainingEstimates(self.steps_left, exchanges, can_rehearse=exchanges == 1)
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())

@@ -359,8 +359,6 @@ class Run:
             raise ConfigError("run.all_reduce() got an optimizer that was not passed to connect()")
         if self._session is not None:
             self._session.manager.backward_ends()
-            if self._replica.why_intolerant is None:
-                self._replica.look_at_loss((metrics or {}).get("loss"))
         divisor = None if weight is None else parse_number("weight", weight)
         if divisor is not None and not 0 <= divisor < math.inf:
             raise ConfigError(f"run.all_reduce() got the weight {divisor}; pass 0 or more")

@@ -62,6 +62,7 @@ from thinwire.sync.connect.replica import GRADIENTS, LoopPosition, LoopReplica
 from thinwire.sync.connect.resume import ResumePoints
 from thinwire.sync.connect.rng import own_rng
 from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.frames import BatchLabel, Frames
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
@@ -152,7 +153,7 @@ class Session:
             driver=self._driver,
             network=options.network(traffic, self._channel),
             replica=replica,
-            local_steps="impossible",
+            has_own_loop=True,
             keeps_machines=options.keeps_machines,
             min_bits=options.min_bits,
             kept_states=options.kept_states(),
@@ -201,7 +202,7 @@ class Session:
         if self.tracker.status.first_step < 0:
             self._arrive()
         catch_up = None
-        if self.manager.group is None:
+        if self.manager.group is None and self.manager.member.rehearsal is None:
             self._replica.means.clear()
         if is_needed := self.manager.is_needed():
             with self._stepper.untimed():
@@ -209,11 +210,6 @@ class Session:
         may_lead = catch_up is None and (is_needed or self.manager.group is None)
         if may_lead and self._resume_points is None and self.manager.member.leads:
             self._resume_points = ResumePoints(self._replica)
-        if reason := self.manager.why_local:
-            raise ConfigError(
-                f"connect() takes only synchronous steps, but {reason}. Name another folder for a "
-                "new run, and run the same program on all machines"
-            )
         if catch_up is None or catch_up.state is None:
             return None
         self._stepper.step_is_fast_forwarded()
@@ -296,6 +292,9 @@ class Session:
         if is_alone != bool(status.alone):
             self.tracker.trains(FOLDER, is_alone)
         self.tracker.step_ends()
+        self._replica.steps_left = steps_left
+        if (rehearsal := self.manager.member.rehearsal) is not None:
+            rehearsal.step_ends()
         self._stepper.step_ends(OPTIMIZER, steps, steps_left, place=steps)
 
     def loop_ends(self, is_last: bool) -> None:
@@ -499,6 +498,8 @@ class Session:
         self._agreement.optimizer_steps(optimizer)
         if self._stepper.probe is not None:
             self._stepper.optimizer_steps(self._objects.optimizers)
+        if (rehearsal := self.manager.member.rehearsal) is not None:
+            rehearsal.optimizer_steps(self._objects.optimizers)
         if self._resume_points is not None:
             self._resume_points.update_begins()
 
@@ -578,6 +579,7 @@ class Session:
                 outcome = self._agreement.after_farewells(farewells, position, accumulation.batches)
             if self.manager.group is None:
                 stepper.trains_alone()
+                self._rehearse(mean_number, params, metrics)
             stepper.script_resumes()
         if outcome is not Outcome.TAKE:
             self._has_run_ended = outcome is Outcome.END
@@ -598,6 +600,15 @@ class Session:
             self.tracker.status.loss_sum += loss
             self.tracker.status.losses += 1
         return values
+
+    def _rehearse(self, mean_number: int, params: list[Tensor], metrics: Metrics) -> None:
+        """Compresses the gradients of a step alone, if a rehearsal is running."""
+        rehearsal = self.manager.member.rehearsal
+        if rehearsal is None or not are_finite(p.grad for p in params if p.grad is not None):
+            return
+        mean = self._replica.means.of(mean_number, params, len(self._replica.times.steps) > 1)
+        loss = (metrics.means | metrics.sums).get("loss", 0.0)
+        rehearsal.compress(mean, loss, self._objects.loss_scale())
 
     def _gradient(
         self, mean_number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics

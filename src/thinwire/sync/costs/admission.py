@@ -2,151 +2,119 @@
 
 A *probe* is a short test transfer to the listener. A machine that *stands by* is idle, and asks to
 be admitted again later. A newcomer's *gap* is the number of steps by which it is behind the run.
-The *leader* is the member that admits newcomers, and sends them the state. With *local steps*, the
-alternative to synchronous ones, machines average their weights only every few steps.
+The *leader* is the member that admits newcomers, and sends them the state.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from thinwire.algorithm.waits import Wait
+from thinwire.algorithm.waits import PROBE_SECONDS, Wait
 from thinwire.base.units import format_seconds
-from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
-from thinwire.sync.costs.estimates import (
-    LOCAL,
-    MIN_GAIN,
-    HiddenTransfer,
-    StepCosts,
-    best_bits,
-    why_local,
-)
-from thinwire.sync.gradients.widths import DENSE_WIDTHS, SAFE_BITS
+from thinwire.sync.costs.choice import Choice, Machines, choose
+from thinwire.sync.costs.estimates import HiddenTransfer, StepCosts, sizes_of_probe
 from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
-"""The factor by which a link may be faster than its probe, which suffers from TCP's slow start."""
-MIN_SLOW_PROBES = 3
-"""This many slow probes in a row, which span 90 seconds, tell a slow link from a brief slowdown."""
-FIRST_STEP_ERROR = 2.0
-"""The factor by which a machine may be faster than its first step suggests."""
+"""The most that a link may be faster than its probe."""
+PROBE_TRIPS = 4
+PROBE_DELAY = 0.1
+"""The round trips that a probe may lose to TCP's slow start, and the seconds to a busy host."""
+ASSUMED_STEPS = 1000
+"""A script that does not show its end is expected to take as many steps again, plus these."""
 MIN_PROGRESS = 0.25
 """A newcomer gains on the run if fast-forwarding its missed steps closes this share of the gap."""
-WEIGHT_BYTES = 4
-"""The bytes per parameter that a newcomer receives with local steps: the weights."""
-STATE_BYTES = 12
-"""The bytes per parameter with synchronous steps: the weights, and Adam's state."""
 STEPS_OF_TRIAL = 12
 """The assumed number of slow steps before a run drops a newcomer that does not help."""
 CHEAP_TRIAL_SECONDS = 10.0
 """A machine is simply tried if its pause and its first steps cost the run less than this."""
-NO_GAIN = (
-    "with local steps the run would end no sooner than without this machine. To use them anyway, "
-    "start the run with --sync updates"
-)
 
 
 class TrainingEstimates(NamedTuple):
     """A machine's estimates about its training.
 
     Args:
-        first_step: the seconds from the first batch to the end of its backward pass; 0 if unknown.
         steps_left: the number of remaining steps; None if the script does not show its end.
         exchanges: the number of exchanges in each step.
-        why_intolerant: why noise may harm the training; "" for a kind that bears it.
+        can_rehearse: whether the machine can rehearse a width while it trains alone.
     """
 
-    first_step: float = 0.0
     steps_left: int | None = None
     exchanges: int = 1
-    why_intolerant: str = ""
+    can_rehearse: bool = False
+
+    def expected_steps(self, position: int) -> int:
+        """Returns the steps that remain after so many steps; a guess if the end is unknown."""
+        return position + ASSUMED_STEPS if self.steps_left is None else max(1, self.steps_left)
 
 
-def is_too_slow(probed: StepCosts) -> bool:
-    """Returns whether a probe rules out synchronous steps. In doubt, real steps decide."""
-    link = Wait(probed.link.latency, probed.link.per_byte / PROBE_ERROR)
-    # A link that needs low-rank factors even then gets no benefit of the doubt: they cost time that
-    # a first step does not show, and a wrong guess would leave the run no faster than one machine.
-    optimistic = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
-    return best_bits(optimistic) == best_bits(probed) == LOCAL  # Both prefer local steps.
-
-
-def state_seconds(costs: StepCosts) -> float:
-    """Returns the seconds for which a run pauses to send its state over the link."""
-    return STATE_BYTES * costs.entries * costs.link.per_byte
-
-
-def why_not_worth(costs: StepCosts, machines: int, pause: float, steps: float) -> str:
-    """Returns why a newcomer would cost a run more time than it saves; "" if it may not.
+class Newcomer(NamedTuple):
+    """What a leader knows about a machine that asks to be admitted.
 
     Args:
-        costs: the costs of a step with the newcomer, from a probe of its link.
-        machines: the number of machines with the newcomer.
-        pause: the seconds for which the run would wait for the newcomer's state.
-        steps: the number of steps for which the newcomer is likely to stay.
-
-    Example:
-        >>> costs = StepCosts(1.0, Wait(0.001, 8 / 100e6), 20_000_000)
-        >>> why_not_worth(costs, 2, pause=20, steps=1000)
-        ''
-        >>> why_not_worth(costs, 2, pause=20, steps=10)
-        'sending it the state takes 20 s, which its next 10 steps would not repay'
+        costs: the costs of a step with the machine, from a probe of its link.
+        seconds_without: the duration of a step without the machine.
+        steps: the number of steps for which the machine is likely to stay.
+        needs_state: whether the run would pause to send it the state now.
+        was_too_slow: whether real steps have shown its link to be too slow before.
     """
-    # The seconds of a step without the newcomer, whose work the others would divide.
-    without = costs.step * machines / (machines - 1)
-    optimistic = costs._replace(link=Wait(costs.link.latency, costs.link.per_byte / PROBE_ERROR))
-    first_loss = STEPS_OF_TRIAL * max(0.0, optimistic.seconds(costs.safe_bits) - without)
-    if pause + first_loss < CHEAP_TRIAL_SECONDS:
-        return ""
-    saved = without - min(optimistic.seconds_by_width().values())
-    if saved <= 0:
-        return why_local(costs)
-    if saved * steps > pause:
-        return ""
+
+    costs: StepCosts
+    seconds_without: float
+    steps: int
+    needs_state: bool = True
+    was_too_slow: bool = False
+
+
+def choose_for(newcomer: Newcomer, waits: Mapping[float, int], can_rehearse: bool) -> Choice:
+    """Returns whether a newcomer should train. In doubt it does, so that real steps decide.
+
+    Args:
+        newcomer: the machine.
+        waits: the result of `StepCosts.waits`.
+        can_rehearse: whether the leader trains alone, and could rehearse a width.
+    """
+    costs = newcomer.costs if newcomer.was_too_slow else _at_best(newcomer.costs)
+    widths = costs.widths(waits)
+    pause = costs.state_seconds if newcomer.needs_state else 0.0
+    bits = choose(widths).bits
+    first_loss = STEPS_OF_TRIAL * max(0.0, widths[bits].seconds - newcomer.seconds_without)
+    if pause + first_loss < CHEAP_TRIAL_SECONDS and not newcomer.was_too_slow:
+        return Choice(Machines.ALL, bits)
+    later_pause = costs.state_seconds if can_rehearse else math.inf
+    return choose(widths, newcomer.seconds_without, newcomer.steps, pause, later_pause)
+
+
+def _at_best(probed: StepCosts) -> StepCosts:
+    """Returns the costs on the fastest link that may have given this probe."""
+    link = probed.link
+    seconds = min(link.per_byte * sizes_of_probe(probed.entries)[-1], 2 * PROBE_SECONDS)
+    doubt = PROBE_TRIPS * link.latency + PROBE_DELAY
+    share = max(1 / PROBE_ERROR, 1 - doubt / max(seconds, doubt))
+    return probed._replace(link=Wait(link.latency, share * link.per_byte))
+
+
+def why_later(newcomer: Newcomer, choice: Choice) -> str:
+    """Returns why `choose_for` has not admitted a newcomer, for the log."""
+    seconds = newcomer.costs.seconds(choice.bits)
+    if choice.machines is Machines.ALL_AFTER_REHEARSAL:
+        return (
+            f"its link needs {choice.bits:g}-bit gradients, and the run first measures on one "
+            "machine whether the job tolerates compression"
+        )
+    if seconds < newcomer.seconds_without:
+        return (
+            f"sending it the state takes {format_seconds(newcomer.costs.state_seconds)}, which its "
+            f"next {newcomer.steps} steps would not repay"
+        )
     return (
-        f"sending it the state takes {format_seconds(pause)}, which its next {steps:.0f} steps "
-        "would not repay"
+        f"with {choice.bits:g}-bit gradients on its link, a step would take "
+        f"{format_seconds(seconds)} instead of {format_seconds(newcomer.seconds_without)}"
     )
-
-
-def relative_speed(first_step: float, leader: TrainingEstimates) -> float:
-    """Estimates a newcomer's speed relative to the leader's, at most 1, from their first steps."""
-    if not (first_step and leader.first_step):
-        return 1.0
-    return min(1.0, FIRST_STEP_ERROR * leader.first_step / first_step)
-
-
-def local_steps_gain(
-    costs: StepCosts, costs_without: StepCosts, steps_left: int | None = None
-) -> bool:
-    """Returns whether local steps with a machine clearly beat synchronous ones without it.
-
-    Args:
-        costs: the costs of a step with the machine.
-        costs_without: the costs of a step without the machine.
-        steps_left: the steps in which the model's transfer must be made up for; None for no limit.
-
-    Example:
-        >>> two = StepCosts(0.5, Wait(0.05, 8 / 10e6), 50_000_000)
-        >>> one = StepCosts(1.0, Wait(), 50_000_000)
-        >>> local_steps_gain(two, one, steps_left=5000), local_steps_gain(two, one, steps_left=200)
-        (True, False)
-    """
-    bits = best_bits(costs_without)
-    if bits == LOCAL:
-        return True  # The other links are too slow as well.
-    seconds = costs.seconds(LOCAL)
-    if steps_left is not None:
-        seconds += WEIGHT_BYTES * costs.entries * costs.link.per_byte / max(1, steps_left)
-    return costs_without.seconds(bits) > MIN_GAIN * seconds
-
-
-def why_no_local_steps(why_intolerant: str) -> str:
-    """Returns a sentence on why the run does not turn to local steps, and how to get them."""
-    reason = f"could raise the loss, since {why_intolerant}" if why_intolerant else "may not gain"
-    return f"Local steps {reason}. To take them anyway, start the run with --sync updates"
 
 
 def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
@@ -164,21 +132,8 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
     return gains_too_little and gap <= 2 * MAX_READ_AHEAD * optimizers
 
 
-def log_slow_link(machine: int, reason: str, slow_probes: int) -> None:
-    """Logs that a machine stands by, after `slow_probes` slow probes in a row."""
-    if slow_probes in (1, MIN_SLOW_PROBES):  # The other probes bring no news.
-        log_warning(
-            "slow-machine",
-            "machine %d stands by, and measures its link again later, since %s",
-            machine, reason, mild=slow_probes == 1,
-        )  # fmt: skip
-
-
-def costs_in(reports: Reports, floor: float = SAFE_BITS) -> StepCosts:
-    """Returns the costs of a step, from the reports of members of which at least one computes.
-
-    `floor` is the fewest bits that the loss allows. The user's `--min-bits` replaces it.
-    """
+def costs_in(reports: Reports) -> StepCosts:
+    """Returns the costs of a step, from the reports of members of which at least one computes."""
     step = max(report.step.seconds for report in reports.values() if report.has_share)
     links = [report.link for report in reports.values()]
     link = LinkReport(*map(max, zip(*links, strict=True)))  # The maximum of each field.
@@ -186,7 +141,7 @@ def costs_in(reports: Reports, floor: float = SAFE_BITS) -> StepCosts:
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
     costs = StepCosts(step, wait, link.entries, link.round_seconds, overlap)
-    min_bits = max(link.asked_bits or floor, link.reachable_bits)
+    min_bits = max(link.asked_bits, link.reachable_bits)
     return costs._replace(min_bits=min_bits, is_asked=bool(link.asked_bits))
 
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from thinwire.base.units import format_seconds
-from thinwire.sync.costs.machine_search import script_seconds
 from thinwire.sync.costs.steps import GroupStep, quantile, without_longest
+from thinwire.sync.costs.subsets import script_seconds
 from thinwire.sync.reducer.frames import Reports
 
 

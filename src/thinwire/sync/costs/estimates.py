@@ -1,8 +1,7 @@
 """Estimates the time of a step at each width, or with local steps, before any step is timed.
 
-A group needs these estimates only to begin, to admit a machine, and to compare itself with local
-steps. It chooses its width by timing real steps; see width_search.py. `thinwire plan`
-uses the estimates, too.
+The estimates come from the link's rate and the model's size. A group corrects them by timing real
+steps; see timings.py. A leader and `thinwire plan` use them as they are.
 
 A *width* is a number of bits per gradient element, and a *body* is an encoded gradient. With *local
 steps*, machines exchange no gradients, and average their weights in a *round* every few steps.
@@ -10,6 +9,7 @@ steps*, machines exchange no gradients, and average their weights in a *round* e
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
@@ -17,31 +17,29 @@ import torch
 from thinwire.algorithm import waits
 from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
-from thinwire.base.units import format_seconds
-from thinwire.sync.costs.width_search import MARGIN_SECONDS, MARGIN_SHARE
+from thinwire.sync.costs.choice import Width, choose
 from thinwire.sync.gradients.partition import MAX_BUCKETS, MIN_BUCKET
 from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, WIDTHS, gradient_bytes, is_low_rank
 
-LOCAL = 0
-"""The width that stands for local steps."""
 DEFAULT_MIN_BITS = 1
-"""The width that most fine-tunings earn. It is assumed until a training has been measured."""
+"""The width that most fine-tunings tolerate. A forecast without a trial assumes it."""
 FACTORING_ON_CPU = 6e-9
 FACTORING_ON_GPU = 2e-10
 """The seconds that low-rank factors add to a step for each element: on one core, and on a GPU."""
 MAX_FACTORING_THREADS = 4
-SMALL_GRADIENT = 1 << 16
-"""Up to this many elements, a gradient may have more than the safe number of bits."""
-LITTLE_SHARE = 0.01
-LITTLE_SECONDS = 0.002
-"""More bits count as cheap if they add at most this fraction of a step, or this many seconds."""
+HOST_SECONDS_PER_BYTE = 5e-10
+"""What a byte of a gradient costs the host to copy and encrypt, even if its transfer is hidden."""
+STATE_BYTES = 12
+"""The bytes per parameter that a newcomer receives: the weights, and Adam's state."""
 MIN_GAIN = 1.15
-"""Local steps are used only if synchronous ones are this much slower."""
+"""Local steps are suggested only if they would be this much faster."""
 LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
 """The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
 STEPS_OF_ROUND = 8
 """The assumed number of local steps per round."""
+LOCAL_BITS = 0.02
+"""About the fewest bits per element and step that local steps need."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of the time of a forward and a backward pass."""
 
@@ -68,7 +66,7 @@ class StepCosts(NamedTuple):
         round: the seconds for which a round of local steps would compute.
         overlap: the part of the transfer that overlaps the backward pass.
         factoring: the seconds that low-rank factors would add to a step.
-        min_bits: the fewest bits that the loss or the user, and the model's shapes, allow.
+        min_bits: the fewest bits that the user and the model's shapes allow.
         is_asked: whether the user has set a minimum, which allows widths beside `LADDER`.
     """
 
@@ -81,41 +79,59 @@ class StepCosts(NamedTuple):
     min_bits: float = DEFAULT_MIN_BITS
     is_asked: bool = False
 
-    @property
-    def load(self) -> float:
-        """The duration of a 4-bit exchange, as a fraction of the step's compute time."""
-        return (self.link.latency + self.transfer(SAFE_BITS)) / max(self.step, LITTLE_SECONDS)
-
-    @property
-    def safe_bits(self) -> float:
-        """The width that a run uses unless it has a reason for another."""
-        return max(SAFE_BITS, self.min_bits)
-
     def transfer(self, bits: float) -> float:
         """Returns the seconds for which a gradient of the given width is on the link."""
         return self.link.per_byte * gradient_bytes(self.entries, bits)
 
-    def is_cheap(self, bits: float) -> bool:
-        """Returns whether these bits add little time. A hidden transfer costs the host, too."""
-        cheap_seconds = max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
-        return self.transfer(bits) <= self.transfer(self.safe_bits) + cheap_seconds
+    @property
+    def state_seconds(self) -> float:
+        """The seconds for which a run pauses to send its state over the link."""
+        return STATE_BYTES * self.entries * self.link.per_byte
+
+    @property
+    def local_seconds(self) -> float:
+        """The duration of a local step."""
+        computing = LOCAL_SLOWDOWN * self.step + LOCAL_SECONDS + self.round / STEPS_OF_ROUND
+        return max(computing, self.transfer(LOCAL_BITS))
 
     def seconds(self, bits: float) -> float:
-        """Returns the duration of a step at the given width, or of a local step for `LOCAL`."""
-        if bits == LOCAL:
-            return LOCAL_SLOWDOWN * self.step + LOCAL_SECONDS + self.round / STEPS_OF_ROUND
+        """Returns the duration of a step at the given width."""
         computing = self.step + (self.factoring if is_low_rank(bits) else 0.0)
-        return computing + self.link.latency + self.transfer(bits) - self.hidden(bits)
+        on_host = HOST_SECONDS_PER_BYTE * gradient_bytes(self.entries, bits)
+        exposed = max(self.transfer(bits) - self.hidden(bits), min(on_host, self.transfer(bits)))
+        return computing + self.link.latency + exposed
 
     def hidden(self, bits: float) -> float:
         """Returns the seconds of a transfer at this width that overlap the backward pass."""
         return min(self.overlap.seconds, self.overlap.share * self.transfer(bits))
 
-    def seconds_by_width(self) -> dict[float, float]:
-        """Returns the time of a step at `safe_bits`, and at each allowed width below that."""
-        widths = WIDTHS if self.is_asked else LADDER
-        allowed = (bits for bits in widths if self.min_bits <= bits <= self.safe_bits)
-        return {bits: self.seconds(bits) for bits in allowed}
+    def waits(
+        self, floor: float = 0.0, later: Mapping[float, int] | None = None
+    ) -> dict[float, int]:
+        """Returns the widths that a run may use, each with the steps until it may.
+
+        Args:
+            floor: the narrowest width that the guard allows. A user's minimum replaces it.
+            later: the result of `Guard.prospects`.
+        """
+        if self.is_asked:
+            return {bits: 0 for bits in WIDTHS if bits >= self.min_bits}
+        waits = {**(later or {}), **{bits: 0 for bits in LADDER if bits >= floor}}
+        return {bits: wait for bits, wait in waits.items() if bits >= self.min_bits}
+
+    def widths(self, waits: Mapping[float, int]) -> dict[float, Width]:
+        """Returns the estimates for the result of `waits`, as `choose` takes them."""
+        return {bits: Width(self.seconds(bits), wait) for bits, wait in waits.items()}
+
+    def best_bits(self, floor: float = 0.0) -> float:
+        """Returns the width that a group would choose; see `waits` for the argument.
+
+        Example:
+            >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (10_000, 1000, 50))
+            >>> [StepCosts(1.0, link, 10_000_000).best_bits() for link in links]
+            [16, 1, 1]
+        """
+        return choose(self.widths(self.waits(floor))).bits
 
 
 def factoring_seconds(entries: int, device: torch.device) -> float:
@@ -152,26 +168,6 @@ def expected_overlap(last_pass: float, entries: int) -> HiddenTransfer:
     return HiddenTransfer(BACKWARD_SHARE * share * last_pass, share)
 
 
-def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
-    """Returns the most bits that cost little time; `LOCAL` if local steps are clearly faster.
-
-    Example:
-        >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (1000, 600, 50, 10))
-        >>> [best_bits(StepCosts(1.0, link, 10_000_000)) for link in links]
-        [4, 3, 1, 0]
-    """
-    seconds = costs.seconds_by_width()
-    fastest = min(seconds.values())
-    if may_be_local and fastest > MIN_GAIN * costs.seconds(LOCAL):
-        return LOCAL
-    affordable = fastest + max(MARGIN_SHARE * fastest, MARGIN_SECONDS)
-    best = max(bits for bits in seconds if seconds[bits] <= affordable)
-    is_small = costs.entries <= SMALL_GRADIENT
-    if best == costs.safe_bits and is_small:
-        return max(filter(costs.is_cheap, WIDTHS))
-    return best
-
-
 def sizes_of_probe(entries: int) -> list[int]:
     """Returns the sizes in bytes of a probe's transfers, which grow up to a gradient's size.
 
@@ -190,11 +186,12 @@ def sizes_of_probe(entries: int) -> list[int]:
     return sizes
 
 
-def why_local(costs: StepCosts) -> str:
-    """Returns a message that explains why a link is too slow for synchronous steps."""
-    seconds = costs.seconds_by_width()
-    bits = min(seconds, key=seconds.__getitem__)
+def advice_for_local_steps(costs: StepCosts, seconds: float) -> str:
+    """Returns what local steps would gain over steps of so many `seconds`; "" if it is little."""
+    gain = seconds / costs.local_seconds
+    if gain < MIN_GAIN:
+        return ""
     return (
-        f"even {bits:g}-bit gradients would add {format_seconds(seconds[bits] - costs.step)} to "
-        f"each step of {format_seconds(costs.step)}"
+        f"local steps would be up to {gain:.1f}x as fast on this link, but the model would differ "
+        "from one machine's. To take them, start a new run with --sync updates"
     )

@@ -18,7 +18,6 @@ from thinwire.base.log import routine
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import numbers
 from thinwire.coordination.store.link_probe import probe_link
-from thinwire.sync.costs.admission import PROBE_ERROR
 from thinwire.sync.costs.estimates import HiddenTransfer, sizes_of_probe
 from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import LinkReport
@@ -53,7 +52,6 @@ class LinkTimer:
 
     Attributes:
         probed: the result of the last probe.
-        has_failed_steps: whether real steps have shown the link to be too slow.
     """
 
     def __init__(
@@ -63,18 +61,11 @@ class LinkTimer:
         connections: Callable[[], int],
     ) -> None:
         self.probed = MeasuredLink(0.0, 0.0, 0.0)
-        self.has_failed_steps = False
         self._is_listener = is_listener
         self._random_bytes = random_bytes
         self._connections = connections
         self._transfers: deque[TimedTransfer] = deque(maxlen=KEPT_TIMES)
         self._bits = 0.0
-
-    @property
-    def promised(self) -> MeasuredLink:
-        """The link speed reported to a leader. A failed link loses the benefit of the doubt."""
-        factor = PROBE_ERROR if self.has_failed_steps else 1.0
-        return self.probed._replace(up=factor * self.probed.up, down=factor * self.probed.down)
 
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
         """Returns the measured part of a report, for a step with `trips` round trips."""

@@ -29,6 +29,11 @@ class GroupStep(NamedTuple):
     cost: float
     seconds: float
 
+    @property
+    def script(self) -> float:
+        """The seconds of the slowest script."""
+        return self.seconds - self.cost
+
     @staticmethod
     def of(samples: Mapping[int, StepSample]) -> GroupStep:
         """Combines the members' samples of one step."""

@@ -391,7 +391,8 @@ class StepGroup:
         if self._failed_connects >= MAX_FAILED_CONNECTS:
             raise Mismatch(
                 f"machine {min(failed)} cannot be reached through the listener's port, perhaps "
-                "because a proxy passes only gRPC",
+                "because a proxy passes only gRPC. Forward the TCP port, or take local steps with "
+                "--sync updates",
                 failed,
             )
 

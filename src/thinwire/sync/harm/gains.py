@@ -1,53 +1,53 @@
 """How far an optimizer moves each weight, over all later steps, for one unit of gradient.
 
 probe.py needs this factor, the *gain*, to convert a gradient that compression has not sent yet into
-a change of the weights.
+a change of the weights. Its size is read from a real step, so no optimizer's rule or rate has to be
+known. If the optimizer keeps a second moment, that says how the elements of a tensor differ.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import math
 
+import torch
 from torch import Tensor
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
-SECOND_MOMENTS = (("exp_avg_sq", "betas"), ("square_avg", "alpha"))
-"""The key of a second moment in an optimizer's state, and the key of its decay in a group."""
+SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
+"""The keys of a second moment in an optimizer's state."""
+MOMENT_WEIGHT = 0.001
+"""The weight with which a gradient enters a second moment, which limits one element's step."""
+MIN_COSINE = math.sqrt(1 - 0.9**2)
+"""A step with a momentum of 0.9 has this cosine with its gradient. Less may have other causes."""
+TINY = 1e-30
+"""Keeps an element without any gradient from dividing 0 by 0."""
 
 
-def gain_of(
-    optimizer: Optimizer, group: Mapping[str, Any], param: Tensor, sample: slice, gradient: Tensor
-) -> Tensor | float | None:
-    """Returns the gain of some elements of a parameter; None for an optimizer of unknown kind.
+def second_moment(optimizer: Optimizer, param: Tensor) -> Tensor | None:
+    """Returns an optimizer's second moment of a parameter; None unless it is a plain tensor."""
+    state = optimizer.state.get(param, {})
+    moment = next((state[name] for name in SECOND_MOMENTS if name in state), None)
+    return moment if type(moment) is Tensor and moment.shape == param.shape else None
+
+
+def total_move(owed: Tensor, applied: Tensor, move: Tensor, moment: Tensor | None) -> Tensor:
+    """Returns how far the gradient `owed` would move some elements of one tensor, over all steps.
 
     Args:
-        optimizer: trains the parameter.
-        group: the parameter's group.
-        param: the parameter.
-        sample: selects the elements from the flattened parameter.
-        gradient: the gradient of those elements whose effect is wanted. It raises their second
-            moment, which may still be 0.
+        owed: the gradient whose effect is wanted.
+        applied: the gradient of a real step.
+        move: how far that step has lowered the weights.
+        moment: the second moment after that step, in any unit; None if there is none.
     """
-    rate: Tensor | float | None = group.get("lr")
-    if rate is None:
-        return None
-    momentum: float = group.get("momentum", 0.0)
-    # Momentum applies a gradient 1 / (1 - momentum) times in all; Adam's running mean, once.
-    if isinstance(optimizer, SGD):
-        dampening: float = group["dampening"] if momentum else 0.0
-        return rate * (1 - dampening) / (1 - momentum)
-    state = optimizer.state.get(param, {})
-    name = next((name for name, key in SECOND_MOMENTS if name in state and key in group), None)
-    if name is None:
-        return None
-    moment = state[name]
-    if type(moment) is not Tensor or moment.shape != param.shape:
-        return None
-    decay = group["betas"][1] if "betas" in group else group["alpha"]
-    moment = moment.reshape(-1)[sample].to(gradient).lerp(gradient.square(), 1 - decay)
-    if "betas" in group:  # Adam's bias correction, as of the coming step.
-        moment = moment / (1 - decay ** (state.get("step", group.get("step", 0)) + 1))
-    # The smallest float32 keeps an element without any gradient from dividing 0 by 0.
-    denominator: Tensor = moment.sqrt() + max(group.get("eps", 0.0), 1e-30)
-    return rate / (1 - momentum) / denominator
+    direction = applied if moment is None else applied * (moment + TINY).rsqrt()
+    direction_square = direction.dot(direction)
+    move_square = move.dot(move)
+    # The mean square of each element's gradients, in their own unit.
+    variance = direction_square / len(move) * (1.0 if moment is None else moment)
+    # With momentum b and noisy gradients, cosine**2 = 1 - b**2, and a gradient moves the weights
+    # (1 + b) / cosine times as far as this step has. With a steady gradient, that factor is 1.
+    cosine = move.dot(direction) / (move_square.sqrt() * direction_square.sqrt() + TINY)
+    cosine = cosine.clamp(MIN_COSINE, 1.0)
+    momentum = (1 - cosine.square()).sqrt()
+    rate = (move_square / len(move)).sqrt() * (1 + momentum) / cosine
+    return rate * owed * torch.addcmul(variance + TINY, owed, owed, value=MOMENT_WEIGHT).rsqrt()

@@ -16,7 +16,7 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, is_low_rank
+from thinwire.sync.gradients.widths import LADDER, SAFE_BITS
 from thinwire.sync.reducer.frames import HarmReading
 
 LIMIT = 0.015
@@ -35,18 +35,16 @@ EARNED_BELOW = (
 MAX_ENERGY = 2.25
 """Independent gradients have an energy of at most 1. With more, they cancel out in the mean, as the
 parts of a full batch do. Their rounding errors do not, and that needs more than the safe width."""
-FIRST_PATIENCE = 6
+MIN_READINGS = 6
+FIRST_PATIENCE = 32
 PATIENCE_GROWTH = 4
 """A width earns the next after so many steps, and each failure multiplies that number."""
-LONG_PATIENCE = 64
-"""The least patience with a job that is not of a tolerant kind, whose harm may show only later."""
 INTERVAL = 8
 """Every step is probed after a change of the width and after an alarming reading, else one in 8."""
 SMOOTHING = 8
 """The running means cover about this many readings."""
 MAX_READING = 6.0
 """A reading counts with at most this multiple of the limit, so that one outlier changes nothing."""
-READINGS_OF_TRUST = 16
 
 
 class Guard(NamedTuple):
@@ -55,7 +53,6 @@ class Guard(NamedTuple):
     Args:
         floor: the narrowest width that the training has earned.
         asked_bits: the user's `--min-bits`, which replaces the floor; 0 without one.
-        is_tolerant_kind: whether the job is of a kind that bears noise; see common/tolerance.py.
         layout: the `GradientInfo.layout` of the tensors that the evidence is about.
         patience: the number of steps at one width after which it may earn a narrower one.
         since: the first exchange at the present width.
@@ -68,7 +65,6 @@ class Guard(NamedTuple):
 
     floor: float = SAFE_BITS
     asked_bits: float = 0.0
-    is_tolerant_kind: bool = False
     layout: int = 0
     patience: int = FIRST_PATIENCE
     since: int = 0
@@ -83,20 +79,33 @@ class Guard(NamedTuple):
         """The narrowest width that the run may use."""
         return self.asked_bits or self.floor
 
-    @property
-    def trusts_low_rank(self) -> bool:
-        """Whether a training has earned low-rank factors, and has long kept them."""
-        return is_low_rank(self.floor) and self.readings >= READINGS_OF_TRUST
-
     def is_probe_due(self, index: int) -> bool:
         """Returns whether the members measure the residuals that precede an exchange."""
         age = index - self.since
-        return age > 0 and (age <= FIRST_PATIENCE or self.is_alarmed or age % INTERVAL == 0)
+        return age > 0 and (age <= MIN_READINGS or self.is_alarmed or age % INTERVAL == 0)
 
-    def steps_to_earn(self, index: int) -> int:
-        """Returns the steps until the present width may earn a narrower one; 0 if it may now."""
-        patience = self.patience if self.is_tolerant_kind else max(self.patience, LONG_PATIENCE)
-        return 0 if self.asked_bits else max(0, self.since + patience + 1 - index)
+    def prospects(self, bits: float, index: int) -> dict[float, int]:
+        """Returns the widths below the floor, each with the steps after which it may be earned.
+
+        There are none once a training has had its chance: after a failure, after its patience, or
+        if its probes cannot judge it.
+
+        Args:
+            bits: the present width.
+            index: the next exchange.
+        """
+        # The deciding reading arrives one exchange after its probe, and applies to the next.
+        full_wait = self.patience + 2
+        age = index - self.since if bits <= max(self.floor, SAFE_BITS) else 0
+        is_unjudged = age > MIN_READINGS and not self.readings
+        if self.patience > FIRST_PATIENCE or age >= full_wait or is_unjudged:
+            return {}
+        waits = {self.floor: -age}
+        for width, fewer, _ in EARNED_BELOW:
+            if width in waits:
+                waits.setdefault(fewer, waits[width] + full_wait)
+        del waits[self.floor]
+        return waits
 
     def restarted(self, index: int) -> Guard:
         """Returns the guard without its readings, for another width from an exchange on."""
@@ -130,7 +139,7 @@ class Guard(NamedTuple):
         # The first readings count as if zeros had preceded them, so one alone proves nothing.
         if guard.cost * min(1.0, guard.readings / SMOOTHING) > limit:
             return guard._raised_above(bits)
-        if self.steps_to_earn(index) or guard.readings < FIRST_PATIENCE:
+        if index - self.since <= self.patience or guard.readings < MIN_READINGS:
             return guard
         size = math.sqrt(guard.square)
         earned = [fewer for width, fewer, most in EARNED_BELOW if width == bits and size < most]

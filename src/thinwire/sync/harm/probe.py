@@ -28,7 +28,7 @@ from torch.linalg import vector_norm
 from torch.optim import Optimizer
 
 from thinwire.base.device_number import begin_read
-from thinwire.sync.harm.gains import gain_of
+from thinwire.sync.harm.gains import second_moment, total_move
 from thinwire.sync.reducer.frames import HarmReading
 from thinwire.sync.reducer.mean import GradientMean
 
@@ -49,6 +49,14 @@ class _Sample(NamedTuple):
     gradient: Tensor
 
 
+class _Step(NamedTuple):
+    """A sample before the optimizer's step: its weights, and the mean gradient that is applied."""
+
+    optimizer: Optimizer
+    weights: Tensor
+    applied: Tensor
+
+
 class HarmProbe:
     """One measurement. Create it before an exchange, and call its methods in order.
 
@@ -66,6 +74,9 @@ class HarmProbe:
         self._residual_scale = 0.0
         self._gradient_scale = 0.0
         self._local_share = 0.0
+        # One for each sample, and the factor that turns a residual into a gradient of that step.
+        self._steps: list[_Step] = []
+        self._to_step = self._local_norm
         self._results: tuple[SupportsFloat, SupportsFloat] | None = None
         self._is_known = True
 
@@ -89,28 +100,41 @@ class HarmProbe:
 
     @torch.no_grad()
     def optimizer_steps(self, optimizers: Sequence[Optimizer]) -> None:
-        """Computes the result, once the script has unscaled and clipped the mean."""
-        if self._results is not None or not self._is_known:
+        """Runs before the step, once the script has unscaled and clipped the mean."""
+        if self._steps or not (self._samples and self._is_known):
             return
-        groups = {id(p): (o, g) for o in optimizers for g in o.param_groups for p in g["params"]}
-        # What the script has done to this mean, it will also do to a residual in a later one.
+        trainers = {id(p): o for o in optimizers for g in o.param_groups for p in g["params"]}
+        # What the script has done to this mean, it will also do to a residual in a later one. A
+        # fused optimizer unscales the gradients itself, which cancels out in the gain.
         clipping = (self._reference_norm() / self._mean_norm).nan_to_num(1.0, 1.0)
-        if (scale := getattr(optimizers[0], "grad_scale", None)) is not None:
-            clipping = clipping / scale  # A fused optimizer unscales the gradients itself.
-        to_step = clipping * self._residual_scale
-        costs = [torch.zeros_like(to_step)]
-        for param, elements, weight, residual, gradient in self._samples:
-            owed = residual * to_step.to(residual.device)
-            trainer = groups.get(id(param))
-            gain = None if trainer is None else gain_of(*trainer, param, elements, owed)
-            if gain is None:
+        self._to_step = clipping * self._residual_scale
+        for param, elements, *_ in self._samples:
+            if id(param) not in trainers or param.grad is None:
                 self._is_known = False
                 return
-            costs.append(weight * (gain * owed).dot(gradient).to(to_step.device))
+            weights, applied = _copy_of(param, elements), _copy_of(param.grad, elements)
+            self._steps.append(_Step(trainers[id(param)], weights, applied))
+
+    @torch.no_grad()
+    def step_ends(self) -> None:
+        """Computes the result from how far the step has moved the weights."""
+        if not (self._steps and self._is_known):
+            return
+        costs = []
+        for sample, step in zip(self._samples, self._steps, strict=True):
+            param, elements, weight, residual, gradient = sample
+            move = step.weights - _copy_of(param, elements)
+            moment = second_moment(step.optimizer, param)
+            if moment is not None:
+                moment = moment.reshape(-1)[elements].to(move)
+            owed = residual * self._to_step.to(residual.device)
+            cost = weight * total_move(owed, step.applied, move, moment).dot(gradient)
+            costs.append(cost.to(self._to_step.device))
         cost = torch.stack(costs).sum() * self._gradient_scale
         energy = (self._local_norm * self._local_share / self._mean_norm).square()
         self._results = begin_read(cost), begin_read(energy)
         self._samples = []
+        self._steps = []
 
     def reading(self) -> HarmReading | None:
         """Returns the result; None if the script has skipped the step. Call it in a later step."""
@@ -147,10 +171,14 @@ def _draw_samples(mean: GradientMean, number: int) -> list[_Sample]:
         elements = _spread(size, count * ELEMENTS_OF_DRAW, phase)
         chance = min(1.0, size / spacing)
         # Both are copied, since the exchange overwrites them.
-        gradient = param.grad.detach().reshape(-1)[elements].to(torch.float32, copy=True)
+        gradient = _copy_of(param.grad, elements)
         residual = mean.residuals[index][elements].to(gradient)
         samples.append(_Sample(param, elements, elements.step / chance, residual, gradient))
     return samples
+
+
+def _copy_of(tensor: Tensor, elements: slice) -> Tensor:
+    return tensor.detach().reshape(-1)[elements].to(torch.float32, copy=True)
 
 
 def _spread(size: int, count: int, phase: float) -> slice:

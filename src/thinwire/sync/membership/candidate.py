@@ -34,6 +34,7 @@ from thinwire.sync.group.view import View
 from thinwire.sync.harm.guard import Guard
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
+    HAS_ROUNDS,
     OFFERS,
     STREAMED,
     WANTS,
@@ -43,7 +44,6 @@ from thinwire.sync.membership.meeting import (
     Standing,
     Want,
     can_answer,
-    insist,
     log_discarded,
     read_offer,
     read_why_local,
@@ -55,7 +55,6 @@ from thinwire.sync.state.stream import receive_state
 BID_TIMEOUT = 60.0
 FIRST_BID_TIMEOUT = 600.0
 """The seconds to wait for a running machine's bid: after the first step, and before it."""
-HAS_ROUNDS = "the run has taken local steps before"
 CANNOT_SPLIT = "the script's steps cannot be split"
 MAX_STALLS = 2
 """The user is warned once a script has not gained on the run at this many offers in a row."""
@@ -114,8 +113,6 @@ class Candidate:
         self.freshness = Freshness.UNKNOWN
         self.standby = Standby()
         self._gap = Gap()
-        # The number of tries in a row at which the link was too slow.
-        self._slow_probes = 0
         # A refused machine with its own model trains alone, and asks again at this time.
         self._alone_until: float | None = None
         self._refusals = 0
@@ -152,11 +149,9 @@ class Candidate:
             return None
         self._alone_until = None
         is_new = self.freshness is Freshness.UNKNOWN
-        if is_new and self._setup.local_steps != "allowed":
-            yield from insist(self._setup.identity)
         want = ""  # The name of this machine's unanswered want.
         has_waited = self.freshness is not Freshness.CURRENT
-        while member.fallback is None:
+        while True:
             yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
             yield from self._withdraw_wants(current_want=want)
             bids = yield from member.read_bids(self.freshness is Freshness.CURRENT)
@@ -171,10 +166,8 @@ class Candidate:
                     return catch_up
                 want = ""
                 continue
-            member.fall_back((yield from read_why_local()))
-            # Only a run with local steps writes `SETTINGS` to the store.
-            if member.fallback is None and (is_outbid or is_new) and SETTINGS in (yield Names("")):
-                member.fall_back(HAS_ROUNDS)
+            if is_new:
+                yield from self._refuse_local_steps()
             if not (is_outbid or awaited):
                 # Withdraw the want by answering it. That fails if the leader has answered first.
                 if not want or (yield Create(f"{OFFERS}/{want}", WITHDRAWN)):
@@ -187,15 +180,30 @@ class Candidate:
                 yield from self.stand_by(bids, CANNOT_SPLIT, math.inf)
             elif is_outbid and not standby.trainers and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
-            elif member.fallback is None:
+            else:
                 self._log_wait(start_time, time, bids if is_outbid else {}, awaited)
                 yield Pause(MAX_POLL)
-        if not has_waited or (member.fallback and SETTINGS in (yield Names(""))):
+        if not has_waited:
             return None
         return (yield from self._resume(is_new))
 
+    def _refuse_local_steps(self) -> StoreCoroutine[None]:
+        """Raises a ConfigError if the run takes local steps."""
+        reason = yield from read_why_local()
+        # Only a run with local steps writes `SETTINGS` to the store.
+        if reason or SETTINGS in (yield Names("")):
+            caller = "connect()" if self._setup.has_own_loop else "this machine"
+            raise ConfigError(
+                f"{caller} takes only synchronous steps, but {reason or HAS_ROUNDS}. Name another "
+                "folder for a new run, and run the same command on all machines"
+            )
+
     def stand_by(
-        self, trainers: Collection[int], reason: str, cost: float = 0.0
+        self,
+        trainers: Collection[int],
+        reason: str,
+        cost: float = 0.0,
+        seconds: float | None = None,
     ) -> StoreCoroutine[None]:
         """Makes this machine wait before it asks to be admitted again.
 
@@ -203,10 +211,14 @@ class Candidate:
             trainers: the machines that train meanwhile. This machine asks sooner if one is gone.
             reason: why this machine stands by, for the log.
             cost: the seconds for which another try delays the trainers.
+            seconds: how long to wait; None for a time that grows with each try.
         """
         self.freshness = Freshness.OUTDATED
         self._needs_probe = True
-        self.standby.begin(trainers, reason, (yield from now()), cost)
+        time = yield from now()
+        self.standby.begin(trainers, reason, time, cost)
+        if seconds is not None:
+            self.standby.end_at(time + seconds)
 
     def listener_is_lost(self) -> None:
         """Lets this machine continue to train with its current weights."""
@@ -332,10 +344,10 @@ class Candidate:
             signature=replica.signature(),
             can_skip=replica.can_skip,
             has_state=self.freshness is Freshness.RECEIVED,
-            link=self._member.link.promised,
-            first_step=replica.estimates().first_step,
-            slow_probes=self._slow_probes,
-            has_local_steps=self._setup.local_steps != "impossible",
+            link=self._member.link.probed,
+            is_listener=self._setup.identity.listens,
+            was_too_slow=self._member.was_too_slow,
+            has_own_loop=self._setup.has_own_loop,
             min_bits=self._setup.min_bits,
             trained=replica.position,
             has_own_model=self._has_own_model,
@@ -357,9 +369,8 @@ class Candidate:
         if offer.why_refused:
             yield from self._handle_refusal(offer)
             return None
-        self._slow_probes = self._slow_probes + 1 if offer.why_later else 0
         if reason := offer.why_later or self._why_behind(offer):
-            yield from self.stand_by({offer.leader}, reason)
+            yield from self.stand_by({offer.leader}, reason, seconds=offer.seconds_to_wait)
             return None
         # An offer without a view only lets the script catch up, after which it asks again.
         if offer.view:  # Enter before the download, since the members are already connecting.

@@ -18,7 +18,7 @@ from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.errors import ConfigError
 from thinwire.sync.group.group import Exchanged
 from thinwire.sync.membership.candidate import CANNOT_SPLIT, Candidate, Freshness
-from thinwire.sync.membership.meeting import Standing, declare_local
+from thinwire.sync.membership.meeting import Standing
 from thinwire.sync.membership.member import Member
 from thinwire.sync.membership.review import Measurements, Reviewer
 from thinwire.sync.reducer.frames import Frames, Orders
@@ -49,11 +49,9 @@ class ExchangeDecisions:
         self._reload_times: deque[float] = deque(maxlen=MAX_BREAKS)
 
     def follow(self, orders: Orders | None) -> None:
-        """Carries out the leader's orders: to switch to local steps, or to stop."""
-        if orders is not None:
-            self._member.fall_back(orders.why_local)
-            if orders.stop:
-                self._member.setup.channel.halt()
+        """Carries out the leader's order to stop."""
+        if orders is not None and orders.stop:
+            self._member.setup.channel.halt()
 
     def is_routine(self, frames: Frames) -> bool:
         """Returns whether an exchange has nothing to decide, and if so completes it."""
@@ -62,7 +60,7 @@ class ExchangeDecisions:
                 return False
         if frames.readings or frames.layout != self._member.guard.layout:
             return False
-        if frames.missed_steps() or self._member.fallback is not None:
+        if frames.missed_steps():
             return False
         self._repairs.exchange_ends(None, has_newcomers=False)
         return True
@@ -94,18 +92,15 @@ class ExchangeDecisions:
         dissolves = any(header.orders and header.orders.dissolves for header in headers.values())
         # Decide whom this machine waits for before its next step, and then whether it leaves.
         if member.machine in too_slow:
-            cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
+            retry = self._reviewer.retry(frames.reports, measurements.workload())
             reason = CANNOT_SPLIT if member.why_alone else NO_GAIN
-            yield from self._candidate.stand_by(staying, reason, cost)
+            yield from self._candidate.stand_by(staying, reason, retry.cost, retry.seconds)
         elif member.machine in staying:
             member.expected = {*diverged, *(staying if dissolves else ())} - {member.machine}
         else:
             member.expected = staying
             self._candidate.freshness = Freshness.OUTDATED
-        if member.fallback is not None:
-            yield from member.leave_group()
-            yield from declare_local(member.fallback.why)
-        elif member.machine not in staying or len(staying) < 2 or dissolves:
+        if member.machine not in staying or len(staying) < 2 or dissolves:
             # The optimizer step that follows this exchange still belongs to the group.
             member.steps_alone_from(member.setup.replica.position + 1)
             # Update the bid first, or the others would ask this machine for its state.
@@ -127,8 +122,6 @@ class ExchangeDecisions:
         self._repairs.exchange_ends(drift, has_newcomers)
         if drift is not None and self._repairs.is_recurring(drift):
             self._member.stop_splitting(drift.fault)
-        if self._member.fallback is not None:
-            return {}
         have_missed = dict.fromkeys(frames.missed_steps(), MISSED_STEP)
         diverged = have_missed or (drift.broken if drift else {})
         for machine, reason in diverged.items():

@@ -25,13 +25,9 @@ from thinwire.coordination.machine.channel import HALTED
 from thinwire.coordination.plans.slowdown import RETRY_SHARE
 from thinwire.coordination.store.calls import Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
-from thinwire.sync.costs.estimates import (
-    DEFAULT_MIN_BITS,
-    StepCosts,
-    best_bits,
-    expected_wait,
-    why_local,
-)
+from thinwire.sync.costs.choice import Machines
+from thinwire.sync.costs.estimates import StepCosts, expected_wait
+from thinwire.sync.gradients.widths import width_of_step
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.group.quorum import MAX_POLL, mark_as_left, read_presences
 from thinwire.sync.group.view import View
@@ -42,13 +38,9 @@ from thinwire.sync.membership.meeting import (
     Offer,
     Standing,
     Want,
-    declare_local,
     log_discarded,
     post_offer,
     read_wants,
-    read_why_local,
-    refusal_of_local,
-    why_not_local,
 )
 from thinwire.sync.membership.member import Member
 from thinwire.sync.reducer.frames import Orders
@@ -60,6 +52,8 @@ ASK_TIMEOUT = 30.0
 MIN_GAP = 4
 MAX_GAP_SECONDS = 10.0
 """A group waits for a script that is at most this many steps, or seconds of steps, behind."""
+MAX_UNTIMED_STEP = 10.0
+"""The most seconds of a step that count for a first width. A warm-up makes any width seem cheap."""
 OTHER_CALLER = (
     "only one of the two programs calls thinwire.connect. Run the same program on all machines"
 )
@@ -88,28 +82,28 @@ class Leader:
         self._gaps: dict[int, int] = {}
         # The step at which each incarnation of a machine was last admitted.
         self._admitted_at: dict[tuple[int, int], int] = {}
+        self._logged_standby: set[int] = set()
         self._waits = WaitLog()
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
         """Returns the leader's orders for this step; None if another machine has a better bid."""
         member = self._member
         view = self._channel.view()
-        why_local_steps = member.fallback.why if member.fallback else (yield from read_why_local())
-        wants = (yield from self._await_wants()) if admits and not why_local_steps else {}
+        wants = (yield from self._await_wants()) if admits else {}
         if wants is None:
             return None
         if wants and not member.why_alone:
-            why_local_steps = yield from self._refuse_mismatches(wants)
-        dissolves = admits and not why_local_steps and (yield from self._must_dissolve(wants))
-        if wants and not (why_local_steps or dissolves):
-            why_local_steps = yield from self._answer(wants)
+            yield from self._refuse_mismatches(wants)
+        dissolves = admits and (yield from self._must_dissolve(wants))
+        if wants and not dissolves:
+            yield from self._answer(wants)
         wants_export = view.wants_model and not self._has_served_export
         self._has_served_export = view.wants_model
         stop = view.stop and not self._channel.has(HALTED)
         is_store_due = member.group is not None and (yield from now()) > member.writer.due_at
-        if (wants_export or stop or is_store_due) and not why_local_steps:
+        if wants_export or stop or is_store_due:
             yield from member.writer.store("export" if wants_export else "state", is_last=stop)
-        return Orders(stop, why_local_steps, dissolves)
+        return Orders(stop, dissolves)
 
     def _await_wants(self) -> StoreCoroutine[Wants | None]:
         """Returns the wants to answer once all expected ones have arrived; None if outbid."""
@@ -175,66 +169,73 @@ class Leader:
                 return True
         return False
 
-    def _refuse_mismatches(self, wants: Wants) -> StoreCoroutine[str]:
-        """Refuses and removes the wants of other programs, or returns why they need local steps."""
+    def _refuse_mismatches(self, wants: Wants) -> StoreCoroutine[None]:
+        """Refuses and removes the wants of machines that cannot take this machine's state."""
         for name, want in list(wants.items()):
-            has_local_steps = self._setup.local_steps != "impossible"
-            if want.has_local_steps != has_local_steps:
+            if want.has_own_loop != self._setup.has_own_loop:
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
             elif mismatch := self._replica.mismatch(want.signature, want.machine):
-                refusal = yield from self._why_not_local(mismatch)
-                if not refusal and (why_intolerant := self._member.why_intolerant()):
-                    refusal = f"{mismatch}. {admission.why_no_local_steps(why_intolerant)}"
-                if not refusal:
-                    yield from declare_local(mismatch)
-                    return mismatch
-                yield from self._refuse(name, wants.pop(name), refusal)
-        return ""
+                yield from self._refuse(name, wants.pop(name), mismatch)
 
-    def _answer(self, wants: Wants) -> StoreCoroutine[str]:
-        """Answers each want and returns "", or returns why these machines need local steps."""
+    def _answer(self, wants: Wants) -> StoreCoroutine[None]:
+        """Admits each machine, or tells it to stand by."""
         if why_alone := self._member.why_alone:
             for name, want in wants.items():
                 yield from self._turn_away(name, want, Offer({}, why_alone=why_alone))
-            return ""
-        # Turn away the slowest link until the rest is fast enough, unless local steps are better.
-        while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
-            reason = why_local(costs)
-            if self._member.why_intolerant() or (yield from self._why_not_local(reason)):
-                break
-            if not (why_later := self._reason_to_stand_by([*wants.values()], costs)):
-                yield from declare_local(reason)
-                return reason
-            name = max(wants, key=lambda want_name: self._costs_with([wants[want_name]]).load)
-            want = wants.pop(name)
-            yield from self._turn_away(name, want, Offer({}, why_later=why_later))
-            admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
+            return
         for name, want in list(wants.items()):
-            if why_later := self._why_not_worth(want):
-                yield from self._turn_away(name, wants.pop(name), Offer({}, why_later=why_later))
-                admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
+            if (offer := self._offer_to_stand_by(want)) is not None:
+                yield from self._turn_away(name, wants.pop(name), offer)
         if wants:
             yield from self._admit(wants)
-        return ""
 
-    def _why_not_worth(self, want: Want) -> str:
-        """Returns why a machine would cost the run more time than it saves; "" if it may not."""
+    def _offer_to_stand_by(self, want: Want) -> Offer | None:
+        """Returns the answer to a machine that would not speed the run up now; None if it may."""
         member = self._member
-        if self._setup.keeps_machines or want.has_state:
-            return ""
+        if self._setup.keeps_machines or want.has_state or want.is_listener:
+            return None
+        newcomer = self._newcomer(want)
+        costs = newcomer.costs
+        waits = costs.waits(member.guard.floor, member.prospects())
+        can_rehearse = member.group is None and self._replica.estimates().can_rehearse
+        choice = admission.choose_for(newcomer, waits, can_rehearse)
+        if choice.machines is Machines.ALL:
+            return None
+        offer = Offer({}, why_later=admission.why_later(newcomer, choice))
+        seconds = newcomer.seconds_without
+        if choice.machines is Machines.ALL_AFTER_REHEARSAL:
+            offer = offer._replace(
+                seconds_to_wait=member.rehearse(choice.bits).steps_left * seconds
+            )
+            seconds = min(seconds, costs.seconds(choice.bits))
+        if want.machine not in self._logged_standby:
+            self._logged_standby.add(want.machine)
+            log_warning(
+                "slow-machine", "machine %d stands by, and is tried again later, since %s",
+                want.machine, offer.why_later,
+            )  # fmt: skip
+        if (
+            costs.seconds(choice.bits) >= seconds
+        ):  # Otherwise only the model's transfer is too slow.
+            member.suggest_local_steps(costs, seconds)
+        return offer
+
+    def _newcomer(self, want: Want) -> admission.Newcomer:
+        member = self._member
         costs = self._costs_with([want])
         position = self._replica.position
-        pause = admission.state_seconds(costs) if member.has_trained else 0.0
-        steps: float = self._replica.estimates().steps_left or math.inf
+        steps = self._replica.estimates().expected_steps(position)
         admitted_at = self._admitted_at.get((want.machine, want.incarnation))
         absence = (position - want.trained) * costs.step
+        has_dropped_out = admitted_at is not None and not want.was_too_slow
         # A machine that has dropped out is expected to stay as long again, until a try is cheap.
-        if admitted_at is not None and pause > RETRY_SHARE * absence:
-            steps = min(steps, max(0, want.trained - admitted_at))
-        reason = admission.why_not_worth(costs, member.machines + 1, pause, steps)
-        if reason == why_local(costs) and self._setup.local_steps == "allowed":
-            return f"{reason}. {admission.why_no_local_steps(member.why_intolerant())}"
-        return reason
+        if has_dropped_out and costs.state_seconds > RETRY_SHARE * absence:
+            steps = min(steps, max(1, want.trained - (admitted_at or 0)))
+        # The present members would divide the newcomer's work.
+        seconds_without = costs.step * (member.machines + 1) / member.machines
+        return admission.Newcomer(
+            costs, seconds_without, steps, member.has_trained, want.was_too_slow
+        )
 
     def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
         """Estimates the costs of a step with these machines added, on the slowest of all links."""
@@ -243,37 +244,9 @@ class Leader:
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
         costs = self._replica.costs(machines)
         asked_bits = [self._setup.min_bits, *(want.min_bits for want in wants)]
-        guard = self._member.guard
-        min_bits = max(asked_bits) or (guard.floor if guard.readings else DEFAULT_MIN_BITS)
+        min_bits = max(*asked_bits, self._member.costs.min_bits)
         link = expected_wait(slowest, machines)
         return costs._replace(link=link, min_bits=min_bits, is_asked=any(asked_bits))
-
-    def _why_not_local(self, reason: str) -> StoreCoroutine[str]:
-        """Returns a refusal if some machine rules out the local steps that `reason` calls for."""
-        if self._setup.local_steps == "impossible":
-            return reason
-        if self._setup.local_steps == "forbidden":
-            return refusal_of_local(reason, self._member.machine)
-        return (yield from why_not_local(reason, self._channel.view().peers))
-
-    def _reason_to_stand_by(self, wants: Sequence[Want], costs: StepCosts) -> str:
-        """Returns why machines on slow links must stand by; "" to switch to local steps instead."""
-        member = self._member
-        if not (member.has_trained or member.has_resumed):
-            return ""  # The machines start together. Later, the model would cross the slow link.
-        if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
-            return why_local(costs)  # The link may be slow only for the moment.
-        estimates = self._replica.estimates()
-        machines = member.machines
-        is_measured = member.group is not None and member.costs.step > 0
-        costs_without = member.costs if is_measured else self._replica.costs(machines)
-        added_speed = sum(admission.relative_speed(want.first_step, estimates) for want in wants)
-        costs_together = costs._replace(
-            step=costs_without.step * machines / (machines + added_speed)
-        )
-        if admission.local_steps_gain(costs_together, costs_without, estimates.steps_left):
-            return ""
-        return f"{why_local(costs)}, and {admission.NO_GAIN}"
 
     def _refuse(self, name: str, want: Want, reason: str) -> StoreCoroutine[None]:
         log_warning(
@@ -371,9 +344,8 @@ class Leader:
         if not (yield from read_presences()):
             old_groups = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
             yield Remove(tuple(f"steps/{name}/" for name in old_groups))
-        # A machine that has been in a group before keeps the bits that real steps have chosen.
-        if not member.guard.layout:
-            member.bits = max(costs.safe_bits, best_bits(costs, may_be_local=False))
+        costs = costs._replace(step=min(costs.step, MAX_UNTIMED_STEP))
+        member.bits = width_of_step(costs.best_bits(member.guard.floor), self._replica.position)
         member.guard = member.guard.restarted(0)
         name = self._setup.driver.system.random_bytes(4).hex()
         view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])

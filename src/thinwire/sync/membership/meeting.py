@@ -8,7 +8,6 @@ such as `Create` to the store that one machine, the *listener*, serves. It holds
     steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
     steps/offers/2.5e0c1d2f     the leader's `Offer` in answer, unless the machine has withdrawn
     steps/local                 why the run takes local steps
-    steps/insisting/2.81723     exists if that incarnation of machine 2 has --sync gradients
 
 The machine with the best bid keeps training, and all others ask it for its state. The store creates
 an answer only once, so a machine is admitted once at most, and never after it has withdrawn.
@@ -37,8 +36,8 @@ BIDS = "steps/bids"
 WANTS = "steps/wants"
 OFFERS = "steps/offers"
 LOCAL_STEPS = "steps/local"
-INSISTING = "steps/insisting"
-PROTOCOL = b"9"
+HAS_ROUNDS = "the run has taken local steps before"
+PROTOCOL = b"10"
 """The content of a bid. Raise it when members of two releases would not understand each other."""
 WITHDRAWN = b"withdrawn"
 STREAMED = "streamed"
@@ -163,10 +162,9 @@ class Want(NamedTuple):
         can_skip: whether its script can skip steps; else it must run through them.
         has_state: whether the machine has already been given a state.
         link: a `MeasuredLink` to the listener.
-        first_step: the duration of the machine's first step; see `TrainingEstimates`.
-        slow_probes: how many times in a row the machine has had to stand by for a slow link.
-        has_local_steps: False for a program that calls `thinwire.connect`.
-        min_bits: see `Setup`.
+        is_listener: whether the machine is the listener, which is never told to stand by.
+        was_too_slow: see `Member`.
+        has_own_loop, min_bits: see `Setup`.
         trained: the number of steps that the machine's weights have been trained for.
         has_own_model: whether those weights may replace the group's, if they are more advanced.
         lineage: the branches of those weights' `Lineage`.
@@ -181,9 +179,9 @@ class Want(NamedTuple):
     can_skip: bool
     has_state: bool
     link: Sequence[float]
-    first_step: float = 0.0
-    slow_probes: int = 0
-    has_local_steps: bool = True
+    is_listener: bool = False
+    was_too_slow: bool = False
+    has_own_loop: bool = False
     min_bits: float = 0.0
     trained: int = 0
     has_own_model: bool = False
@@ -207,6 +205,7 @@ class Offer(NamedTuple):
         lineage: the branches of the state's `Lineage`.
         discarded: the number of the machine's own steps that the state lacks.
         why_alone: the reason why the leader admits no machine any more; otherwise "".
+        seconds_to_wait: with `why_later`, when the machine should ask again; None to back off.
     """
 
     steps: Steps
@@ -222,6 +221,7 @@ class Offer(NamedTuple):
     lineage: Sequence[Any] = ()
     discarded: int = 0
     why_alone: str = ""
+    seconds_to_wait: float | None = None
 
 
 def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
@@ -263,28 +263,6 @@ def log_discarded(machine: int, steps: int, leader: int, position: int) -> None:
             "that machine %d has taken without it",
             leader, position, steps, "step" if steps == 1 else "steps", machine,
         )  # fmt: skip
-
-
-def insist(identity: MachineId) -> StoreCoroutine[None]:
-    """Tells machines that join later that this machine cannot continue with local steps."""
-    yield Create(f"{INSISTING}/{identity.machine}.{identity.incarnation}", b"")
-
-
-def why_not_local(reason: str, peers: Mapping[int, Peer]) -> StoreCoroutine[str]:
-    """Returns a refusal for a newcomer that needs local steps, if another machine forbids them."""
-    names = yield Names(INSISTING)
-    for machine, peer in sorted(peers.items()):
-        if peer.state in RUNNING and f"{machine}.{peer.incarnation}" in names:
-            return refusal_of_local(reason, machine)
-    return ""
-
-
-def refusal_of_local(reason: str, machine: int) -> str:
-    """Returns why a newcomer that needs local steps cannot join a machine that forbids them."""
-    return (
-        f"it needs local steps ({reason}), and machine {machine} has --sync gradients. Remove that "
-        "cause, or restart the run without --sync gradients"
-    )
 
 
 def declare_local(reason: str) -> StoreCoroutine[None]:

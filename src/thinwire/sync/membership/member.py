@@ -11,25 +11,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
 
 from thinwire.algorithm.waits import Wait
+from thinwire.base.log import LOG, detail
 from thinwire.base.warning import log_warning, warn_once
-from thinwire.coordination.machine.channel import SYNCHRONOUS, Channel
+from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
-from thinwire.coordination.plans.plan import FEWER, Plan
+from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError, FrameError
-from thinwire.sync.costs.estimates import StepCosts
+from thinwire.sync.costs.estimates import StepCosts, advice_for_local_steps
 from thinwire.sync.costs.link import LinkTimer
 from thinwire.sync.gradients.widths import SAFE_BITS, format_width
 from thinwire.sync.group.group import QUIET_SECONDS, StepGroup
 from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
-from thinwire.sync.harm.guard import Guard
+from thinwire.sync.harm.guard import FIRST_PATIENCE, PATIENCE_GROWTH, Guard
+from thinwire.sync.harm.rehearsal import Rehearsal
 from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, can_answer
 from thinwire.sync.state.replica import Replica
@@ -48,8 +49,7 @@ class Setup:
         driver: accesses the listener's store, and follows the folder steps/ in it.
         network: connects this machine to the others.
         replica: the callbacks for this machine's training state.
-        local_steps: whether the run may switch to local steps: "allowed", "forbidden" by the user,
-            or "impossible" for this caller.
+        has_own_loop: whether the program calls `thinwire.connect`.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
         min_bits: the fewest bits per gradient element that the user allows; 0 to measure that.
         kept_states: accesses the states that this machine has stored on its own disk in an earlier
@@ -61,16 +61,10 @@ class Setup:
     driver: Driver
     network: Network
     replica: Replica
-    local_steps: Literal["allowed", "forbidden", "impossible"] = "allowed"
+    has_own_loop: bool = False
     keeps_machines: bool = False
     min_bits: float = 0.0
     kept_states: Driver | None = None
-
-
-class Fallback(NamedTuple):
-    """The decision that the run takes local steps."""
-
-    why: str
 
 
 class Member:
@@ -82,7 +76,8 @@ class Member:
         bits: the width of the group's next exchange.
         guard: the evidence about the harm of compression.
         costs: the costs of a step, as of the last review.
-        fallback: the decision to take local steps, if any. Once it is set, it never changes.
+        rehearsal: measures a narrower width while the machine trains alone; None if none runs.
+        was_too_slow: whether a group has left this machine out for its link's rate.
         expected: the machines to wait for before the next step.
         why_alone: why only one machine may take the script's steps; "" if they can be split.
         has_met: whether the machine has been in a group, or has given its state to another one.
@@ -100,14 +95,18 @@ class Member:
         self.assignment = Assignment.of(plans)
         self.bits: float = SAFE_BITS
         self.guard = Guard()
-        self.costs = StepCosts(0.0, Wait(), 1)
-        self.fallback: Fallback | None = None
+        self.costs = StepCosts(0.0, Wait(), 1, min_bits=0.0)
+        self.rehearsal: Rehearsal | None = None
+        self.was_too_slow = False
         self.expected = set(plans[-1].active_machines) - {identity.machine}
         self.why_alone = ""
         self.has_met = False
         self.has_trained = False
         self.has_resumed = False
         self.lineage = Lineage()
+        # The position before which this machine expects no narrower width to be allowed.
+        self._next_chance_at = 0
+        self._has_suggested_local_steps = False
         self._local_branch_name = f"{identity.machine}.{identity.incarnation}"
 
         self.bidder = Bidder(identity, setup.channel)
@@ -126,14 +125,55 @@ class Member:
         """The number of machines that train together."""
         return len(self.group.members) if self.group else 1
 
-    def why_intolerant(self) -> str:
-        """Returns why local steps may harm the training; "" given evidence that they do not."""
-        return "" if self.guard.trusts_low_rank else self.setup.replica.estimates().why_intolerant
+    def prospects(self) -> dict[float, int]:
+        """Returns `Guard.prospects` for the next steps of this machine, or of its group."""
+        if self.setup.replica.estimates().exchanges > 1:
+            return {}  # See `Guard.for_other_tensors`.
+        if self.group is not None:
+            return self.guard.prospects(self.bits, self.group.index)
+        if self.rehearsal is not None:
+            return {self.rehearsal.goal: max(1, self.rehearsal.steps_left)}
+        if self.setup.replica.position < self._next_chance_at:
+            return {}
+        return self._guard_with_new_chance().prospects(self.guard.floor, 0)
+
+    def give_up_on_bits(self) -> None:
+        """Records that fewer bits have not helped. A job may tolerate them much later."""
+        self._next_chance_at = PATIENCE_GROWTH * self.setup.replica.position
+
+    def _guard_with_new_chance(self) -> Guard:
+        return self.guard.restarted(0)._replace(patience=FIRST_PATIENCE)
+
+    def rehearse(self, goal: float) -> Rehearsal:
+        """Returns the running rehearsal, or begins one for a width."""
+        if self.rehearsal is None:
+            detail("rehearsing compression on this machine, for %g-bit gradients", goal)
+            self.rehearsal = Rehearsal(self._guard_with_new_chance(), goal)
+        return self.rehearsal
+
+    def follow_rehearsal(self) -> None:
+        """Ends a rehearsal once it has its answer, and takes over its evidence."""
+        rehearsal = self.rehearsal
+        if rehearsal is None or rehearsal.steps_left:
+            return
+        self.guard = rehearsal.guard
+        detail("the rehearsal ends: the job tolerates %s", format_width(self.guard.floor))
+        self.rehearsal = None
+        if self.guard.floor > rehearsal.goal:
+            self.give_up_on_bits()
+
+    def suggest_local_steps(self, costs: StepCosts, seconds: float) -> None:
+        """Logs once that local steps would clearly beat steps of so many `seconds`, if so."""
+        if self._has_suggested_local_steps or self.setup.has_own_loop or not self.leads:
+            return
+        if advice := advice_for_local_steps(costs, seconds):
+            self._has_suggested_local_steps = True
+            LOG.info("%s", advice)
 
     def advice_for_slow_link(self) -> str:
         """Returns what the user can do if the link slows the steps down."""
         advice = "Try a larger batch or a faster link"
-        if self.setup.local_steps == "impossible":
+        if self.setup.has_own_loop:
             advice += ", or local steps: a script without connect() and with --sync updates"
         if self.guard.asked_bits or self.guard.floor < 1:
             return advice
@@ -200,6 +240,7 @@ class Member:
         yield from self.quorum.show_presence(view)
         self.group = group = StepGroup(self.machine, view, self.quorum, setup.network, setup.driver)
         self.has_met = True
+        self.rehearsal = None
         self.writer.group_begins((yield from now()))
         return group
 
@@ -234,19 +275,6 @@ class Member:
             with suppress(Dropped, FrameError):
                 yield from group.leave()
 
-    def fall_back(self, reason: str) -> None:
-        """Switches to local steps unless `reason` is empty. The first reason given is kept."""
-        if not reason or self.fallback is not None:
-            return
-        self.fallback = Fallback(reason)
-        self.setup.channel.unmark(SYNCHRONOUS)
-        *earlier_plans, plan = self.assignment.plans
-        if plan.how == FEWER:
-            # Machines that were too slow for synchronous steps may join local steps as newcomers.
-            self.assignment = self.assignment._replace(
-                plans=(*earlier_plans, plan.open_to_dropped())
-            )
-
     def stop_splitting(self, reason: str) -> None:
         """Leaves all further steps to one machine, unless `reason` is empty.
 
@@ -261,9 +289,9 @@ class Member:
     @property
     def shares_steps(self) -> bool:
         """Whether the current plan assigns samples of synchronous steps to other machines."""
-        return self.fallback is None and self.assignment.newest.active_machines != [self.machine]
+        return self.assignment.newest.active_machines != [self.machine]
 
     def take_whole_steps(self) -> None:
-        """Gives this machine all samples from now on, unless the run takes local steps."""
+        """Gives this machine all samples from now on."""
         if self.shares_steps:
             self.assignment = Assignment.of([self.assignment.newest.only_for(self.machine)])

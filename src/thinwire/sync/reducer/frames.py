@@ -104,13 +104,11 @@ class Orders(NamedTuple):
 
     Args:
         stop: whether `thinwire stop` was called, and the state is stored.
-        why_local: the reason for switching to local steps after this step; "" if there is none.
         dissolves: whether the group ends after this step, so that its members can meet machines
             that have trained separately.
     """
 
     stop: bool = False
-    why_local: str = ""
     dissolves: bool = False
 
 
@@ -120,7 +118,7 @@ class HarmReading(NamedTuple):
     Args:
         cost: the share of the loss that this machine's residual costs.
         energy: the squared norm of this machine's term of the mean gradient, divided by the mean's.
-        is_known: False if the machine cannot judge, as with an unknown optimizer.
+        is_known: False if the machine cannot judge, as with a loss that is not above 0.
     """
 
     cost: float = 0.0
@@ -136,7 +134,6 @@ class LinkReport(NamedTuple):
     Args:
         latency, per_byte: the fields of an exchange's `Wait`; `per_byte` is per byte of one body.
         round_seconds, entries: see `StepCosts`.
-        is_fixed: whether the user or the kind of training rules out local steps.
         overlap_seconds, overlap_share: a `HiddenTransfer`; only the slowest link's value counts.
         exchanges: the number of exchanges in a step, one for each optimizer.
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
@@ -149,7 +146,6 @@ class LinkReport(NamedTuple):
     per_byte: float = 0.0
     round_seconds: float = 0.0
     entries: int = 1
-    is_fixed: bool = False
     overlap_seconds: float = 0.0
     overlap_share: float = 0.0
     exchanges: int = 1
@@ -194,9 +190,11 @@ class Report(NamedTuple):
         was_timed_alone: whether `step.whole` was timed while no other machine was at work.
         is_whole_current: whether `step.whole` still holds; see `StepTimes.is_whole_current`.
         carries_state: whether the model may carry a state for each row of its part of a batch.
-        is_tolerant_kind: see `Guard`.
+        is_listener: whether the member is the run's listener.
         is_last_step: whether the member's script is about to end its training.
         why_alone: why the member has found that only one machine may train; otherwise "".
+        steps_left: the result of `TrainingEstimates.expected_steps`.
+        can_rehearse: see `TrainingEstimates`.
     """
 
     step: StepReport = StepReport()
@@ -213,13 +211,23 @@ class Report(NamedTuple):
     was_timed_alone: bool = False
     is_whole_current: bool = False
     carries_state: bool = False
-    is_tolerant_kind: bool = False
+    is_listener: bool = False
     is_last_step: bool = False
     why_alone: str = ""
+    steps_left: int = 1
+    can_rehearse: bool = False
 
 
 Reports = Mapping[int, Report]
 """The reports of one exchange, by machine."""
+
+
+def listener_in(reports: Reports) -> int | None:
+    """Returns the listener's number, if it is a member.
+
+    The listener never stands by: its user expects the script's files and figures there.
+    """
+    return next((machine for machine, report in reports.items() if report.is_listener), None)
 
 
 class BatchLabel(NamedTuple):
@@ -458,6 +466,7 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
     is_valid &= {link.asked_bits, link.reachable_bits} <= {0, *WIDTHS}
     is_valid &= type(report.why_alone) is str
+    is_valid &= type(report.steps_left) is int and report.steps_left > 0
     if not (is_valid and type(link.slowest) is int and type(report.host) is int):
         raise ValueError
     return report

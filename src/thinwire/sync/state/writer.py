@@ -16,7 +16,7 @@ from thinwire.base.units import format_size
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.machine.transfers import TransferMeter
 from thinwire.coordination.store.calls import FreeBytes, StoreCoroutine, now
-from thinwire.sync.costs.admission import STATE_BYTES
+from thinwire.sync.costs.estimates import STATE_BYTES
 from thinwire.sync.state.replica import Content, Replica
 from thinwire.sync.state.states import (
     TrainingState,

@@ -108,8 +108,6 @@ class StepRecorder(Protocol):
 
     def step_ends(self, step: LoggedStep, status: Status) -> None: ...
 
-    def make_way(self) -> None: ...
-
     def close(self) -> None: ...
 
 
@@ -440,7 +438,9 @@ class Stepper:
 
     def trains_alone(self) -> None:
         """Records a step alone, and frees the gradient buffers, since a full batch needs memory."""
-        self._means.clear()
+        self._member.follow_rehearsal()
+        if self._member.rehearsal is None:
+            self._means.clear()
         self.probe = None
         self._forget_checks()
         self._summary.is_alone()
@@ -456,9 +456,9 @@ class Stepper:
 
     def _summarize(self, frames: Frames, bits: float, has_check: bool) -> None:
         summary = self._summary
-        summary.widths.exchange_ends(bits, frames.readings, is_step=len(self._exchanges) == 1)
+        summary.widths.exchange_ends(bits, is_step=len(self._exchanges) == 1)
         if frames.reports or frames.readings or bits != self._member.bits:
-            summary.widths.log_choice(self.manager.chosen_bits, self._member.guard)
+            summary.widths.log_choice(self._member.bits, self._member.guard)
         if len(self._exchanges) == 1:
             now = self._clock()
             summary.step_ends(now)
@@ -563,6 +563,9 @@ class Stepper:
             place: identifies the step's batch, which several optimizers may share.
             may_wait: False while a CUDA graph is captured.
         """
+        if self.probe is not None and not is_capturing():
+            with OWN_TIME:
+                self.probe.step_ends()
         state = self._optimizers[optimizer]
         logged = state.logged
         state.logged = None
@@ -624,11 +627,6 @@ class Stepper:
             self.manager.repairs.weights_are_replaced(number, before[number], after)
 
     # The end.
-
-    def rounds_begin(self) -> None:
-        """Runs when the run switches to local steps."""
-        if self._log is not None:
-            self._log.make_way()
 
     def training_ends(self) -> None:
         """Logs the traffic and the speedup of the synchronous steps."""

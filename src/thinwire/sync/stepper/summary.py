@@ -16,7 +16,7 @@ from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.sync.costs.contention import FIRST_SOLO_STEP, shares_kernel, whole_steps_alone
-from thinwire.sync.costs.machine_search import script_seconds
+from thinwire.sync.costs.subsets import script_seconds
 from thinwire.sync.membership.review import Reviewer
 from thinwire.sync.reducer.frames import Frames, Reports, StepSample
 from thinwire.sync.stepper.width_log import WidthLog
@@ -135,8 +135,8 @@ class StepSummary:
         if plan == previous_plan:
             self._speed_up.correct(contention / self._contention)
         self._contention = contention
-        if (plan, reviewer.widths.chosen) != self._steady:
-            self._steady = plan, reviewer.widths.chosen
+        if (plan, reviewer.controller.bits) != self._steady:
+            self._steady = plan, reviewer.controller.bits
             self._steady_since = self._steps
         self._speed_up.take_reports(
             solo_reports, weight=max(1, self._steps - self._steps_at_review)
@@ -154,7 +154,7 @@ class StepSummary:
                 self._max_speedup, 1 / min(measured, key=lambda report: report.whole).fraction
             )
             self._speed_up.limit = self._max_speedup
-        if not self._has_forecast and reviewer.machines.period:
+        if not self._has_forecast and reviewer.controller.timings.period:
             self._forecast(active_reports, is_current, reviewer)
 
     def _forecast(self, reports: Reports, is_current: bool, reviewer: Reviewer) -> None:
@@ -167,7 +167,7 @@ class StepSummary:
         if (is_early and (steps < FORECAST_STEPS or awaits_solo_step)) or len(reports) < 2:
             return
         self._has_forecast = True
-        period = reviewer.machines.period
+        period = reviewer.controller.timings.period
         if is_current:  # One machine's time for a whole step is known.
             shared_work = min(report.shared_work for report in reports.values())
             speed_up = (self._speed_up.whole + shared_work) / period
@@ -175,7 +175,7 @@ class StepSummary:
             gain = self._speed_up.ratio_in_words(speed_up)
             text = f"forecast: {gain}, at {format_seconds(period)} per step"
         else:
-            efficiency = min(script_seconds(reviewer.machines.steps).values()) / period
+            efficiency = min(script_seconds(reviewer.controller.timings.steps).values()) / period
             speed_up = efficiency * len(reports)  # At best.
             text = f"a step takes {_step_in_words(period, 1 - efficiency)}"
         if speed_up < MIN_SPEEDUP and is_current:

@@ -1,4 +1,4 @@
-"""Counts the steps at each width and what compression has cost, and logs changes of the width.
+"""Counts the steps at each width, and logs changes of the width.
 
 A *width* is the number of bits that each gradient element may take on the link. summary.py uses a
 `WidthLog` for its messages to the user.
@@ -6,15 +6,12 @@ A *width* is the number of bits that each gradient element may take on the link.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
-from collections.abc import Sequence
 
-from thinwire.base.log import LOG, routine
+from thinwire.base.log import detail, routine
 from thinwire.coordination.machine.channel import CompressionStatus
 from thinwire.sync.gradients.widths import SAFE_BITS
 from thinwire.sync.harm.guard import Guard
-from thinwire.sync.reducer.frames import HarmReading
 
 
 class WidthLog:
@@ -23,24 +20,13 @@ class WidthLog:
     def __init__(self) -> None:
         self._steps: Counter[float] = Counter()
         self._logged_bits = 0.0
-        # A reading (a measured cost to the loss) stands for the steps since the previous one.
-        self._unread_steps = 0
-        self._read_steps = 0
-        self._cost_sum = 0.0
 
-    def exchange_ends(self, bits: float, readings: Sequence[HarmReading], is_step: bool) -> None:
+    def exchange_ends(self, bits: float, is_step: bool) -> None:
         """Records an exchange; `is_step` unless it is a later one of the same step."""
         if not self._logged_bits:
             self._logged_bits = bits
             routine("the machines take synchronous steps with %g-bit gradients", bits)
         self._steps[bits] += 1 if is_step else 0
-        self._unread_steps += 1
-        if not readings:
-            return
-        if all(reading.is_known for reading in readings):
-            self._cost_sum += self._unread_steps * math.fsum(each.cost for each in readings)
-            self._read_steps += self._unread_steps
-        self._unread_steps = 0
 
     def log_choice(self, bits: float, guard: Guard) -> None:
         """Logs the width that the group has chosen, if it has changed."""
@@ -53,11 +39,10 @@ class WidthLog:
             reason = "which are faster on this link"
             if bits < SAFE_BITS and not guard.asked_bits:
                 reason += ", and cost this job little"
-        LOG.info("switching to %g-bit gradients, %s", bits, reason)
+        detail("switching to %g-bit gradients, %s", bits, reason)
         self._logged_bits = bits
 
     def status(self) -> CompressionStatus:
-        """Returns the steps at each width so far, and their mean cost."""
-        cost = max(0.0, self._cost_sum / self._read_steps) if self._read_steps else None
+        """Returns the steps at each width so far."""
         used = +self._steps  # Drops the widths without a step.
-        return CompressionStatus(dict(sorted(used.items(), reverse=True)), cost)
+        return CompressionStatus(dict(sorted(used.items(), reverse=True)))

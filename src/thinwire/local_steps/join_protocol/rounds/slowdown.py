@@ -10,12 +10,10 @@ Each comparison of the run's step time with a single machine's time covers one o
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
-from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.planner import Assignment, Reports, only_among
 from thinwire.coordination.plans.ratio import Workload
@@ -41,10 +39,6 @@ KEEPS_MACHINES = (
     "several optimizers, several ranks and a script whose end is unknown or near, or a launcher "
     "on another host"
 )
-HARMED = (
-    "machine %d trains on alone, since the loss shows that local steps may harm this job. To keep "
-    "them, start the run with --sync updates"
-)
 
 
 class _Trial(NamedTuple):
@@ -63,13 +57,10 @@ class SlowRounds:
     """One machine's evidence that the run is slower than one machine, and its time to try again.
 
     Attributes:
-        is_harmed: returns whether the loss shows that local steps, which the user has not asked
-            for, harm the training. One machine then trains on for good.
         retry_at: the time until which the machines that the newest plan has dropped stand by.
     """
 
     def __init__(self) -> None:
-        self.is_harmed: Callable[[], bool] = lambda: False
         self.retry_at = -math.inf
         self._slowdown = Slowdown()
         # The start of the present comparison, and the number of the plan that it measures.
@@ -152,13 +143,6 @@ class SlowRounds:
     ) -> Assignment:
         """Returns the assignment for a manifest: with fewer machines, or with all again, if due."""
         plan = assignment.newest
-        is_shared = plan.splits_steps and len(plan.active_machines) > 1
-        if is_shared and _may_drop(metadata) and self.is_harmed():
-            reports = _reports_in(metadata)
-            kept_machines = [machine for machine in fastest_first(reports) if plan.shares[machine]]
-            return (
-                only_among(kept_machines[:1] or [*reports], assignment, reports, work) or assignment
-            )
         is_proven = self._slowdown.is_proven and plan.number == self._plan
         is_proven &= now >= self._next_drop_at
         if is_proven and _may_drop(metadata) and metadata.keys() >= self._active_metadata.keys():
@@ -183,10 +167,7 @@ class SlowRounds:
         untimed = UNTIMED_ROUNDS * self._round_steps * self._overhead()
         cost = self._slowdown.cost_of_trial + untimed + transfer_seconds
         self.retry_at = now + seconds_to_retry(self._tries, cost)
-        if self.is_harmed():
-            self.retry_at = math.inf
-            log_warning("whole-steps", HARMED, min(plan.active_machines))
-        elif self._slowdown.comparisons:
+        if self._slowdown.comparisons:
             self._trial = _Trial(self._slowdown.period)
             self._warn(who_trains(plan.active_machines, self._active_metadata))
         self._slowdown = Slowdown()

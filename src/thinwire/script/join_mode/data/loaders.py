@@ -43,7 +43,7 @@ from thinwire.script.join_mode.split.choice import (
     log_no_loader,
     why_not_split,
 )
-from thinwire.script.join_mode.split.cuts import MIN_SAMPLES, for_one_machine
+from thinwire.script.join_mode.split.cuts import MIN_SAMPLES, NO_LOADER, for_one_machine
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity, SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
@@ -171,9 +171,10 @@ class MachineData:
         wants_split: whether the command has `--batch split`.
         is_elastic: whether machines come and go, so that `machines` is only their limit.
         agree: see `ScriptRNG`; None for a run that derives all orders from seeds.
+        takes_local_steps: whether the command asks for local steps. At the first step, it becomes
+            whether the run takes them.
 
     Attributes:
-        why_no_own_batches: why one machine must train if the script has no loader; otherwise "".
         step_sampler: holds the run's plans, once `shapes` was called.
         splitter: gives this machine its part of each step, if a loader is split.
         splits_steps: whether the most recent training loader is split.
@@ -190,7 +191,6 @@ class MachineData:
         digests: the digests of the first training batches, until a round sends them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training sweep, by source line.
-        first_shapes: the machines' shapes for which the initial plan is chosen.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
         lengths_given: counts the calls of `length`.
@@ -215,6 +215,7 @@ class MachineData:
         wants_split: bool = False,
         is_elastic: bool = False,
         agree: Agree | None = None,
+        takes_local_steps: bool = True,
     ) -> None:
         self.machine = machine
         self.machines = machines
@@ -222,7 +223,6 @@ class MachineData:
         self._initial_plans = plans
         self.H = 0
         self._dataset_size = 0
-        self.first_shapes: Sequence[MachineShape] = ()
         self.plan_position = (0, 0)
         self.lengths_given = 0
         self.has_promised_length = False
@@ -243,11 +243,14 @@ class MachineData:
         self.step_sampler = StepSampler(machine, logs=is_first_rank)
         # An elastic run's size is unknown, so its steps need only be divisible between two.
         self.splitter = StepSplitter(
-            self.step_sampler, 2 if is_elastic else machines, self.activity, is_elastic
+            self.step_sampler,
+            2 if is_elastic else machines,
+            self.activity,
+            may_shard=takes_local_steps and not is_elastic,
         )
         self.splitter.on_new_cut = self._cut_anew
         self.splits_steps = False
-        self.why_no_own_batches = ""
+        self.takes_local_steps = takes_local_steps
         self.samples_trained = 0
         self.completed_epochs = 0
         self.compares_batches = self.sharding_enabled
@@ -274,7 +277,8 @@ class MachineData:
         if is_first_step and (has_loader or self.roles.likeliest_training_loader()):
             return True
         has_others = bool(self.plans) and len(self.plans[-1].members) > 1
-        return self.is_elastic and self.machine == 0 and not has_others
+        is_unsplittable = self.splits_steps and bool(self.step_sampler.cut.reason)
+        return self.machine == 0 and (is_unsplittable or (self.is_elastic and not has_others))
 
     def _may_split_steps(self) -> bool:
         return not self.plans or self.plans[0].splits_steps
@@ -292,7 +296,6 @@ class MachineData:
         if not (all(s.batch for s in shapes) and groups_fit([s.samples for s in shapes])):
             shapes = [MachineShape(s.ranks) for s in shapes]
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
-        self.first_shapes = shapes
         initial = self._initial_plans(self, shapes, self.step_sampler.cut)
         self._adopt_first_plans(initial.plans, why_sharded or initial.why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
@@ -306,9 +309,9 @@ class MachineData:
     def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
         """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
         step_sampler = self.step_sampler
-        if self.is_elastic and role is None and self.why_no_own_batches:
+        if self.is_elastic and role is None and not self.takes_local_steps:
             self.sharding_enabled = False
-            step_sampler.cut = for_one_machine(self.why_no_own_batches)
+            step_sampler.cut = for_one_machine(NO_LOADER)
             return self._gather_shapes(0, 1, step_sampler.cut.word), ""
         if self.is_elastic and role is None:
             # Each machine draws its own batches, so it does not matter how many there are.
@@ -323,7 +326,9 @@ class MachineData:
             shapes = self._gather_shapes(0, 1, word)
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
-        reason = "" if self.is_elastic else why_not_split(step_sampler.cut, shapes)
+        # A machine without a cut has asked for shards. Otherwise, other shapes are refused later.
+        may_shard = self.splitter.may_shard or not all(shape.cut for shape in shapes)
+        reason = why_not_split(step_sampler.cut, shapes) if may_shard else ""
         if reason:
             step_sampler.cut = Cut("batch", reason=reason)
         return shapes, reason
@@ -341,6 +346,7 @@ class MachineData:
                 "say so. Add --batch split, or start a new run"
             )
         if self.wants_split and not self.splits_steps:
+            self.splitter.may_shard = True
             self.step_sampler.cut = Cut("batch", reason=why_sharded or TOO_SLOW)
             log_fallback(self.step_sampler.cut.reason, self.machines)
 

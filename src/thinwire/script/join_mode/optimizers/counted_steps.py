@@ -76,16 +76,6 @@ class CountedSteps:
         """Whether the weights belong to another step than the script's, for any optimizer."""
         return False
 
-    @property
-    def why_local(self) -> str:
-        """Why the run has turned from synchronous steps to local ones; "" if it has not."""
-        return ""
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether the optimizer has trained, and not only run through steps to catch up."""
-        return True
-
     def _is_new_step(self, optimizer: Optimizer) -> bool:
         """Begins a step; returns False if one has begun since the last backward pass."""
         passes = self._follower.passes

@@ -41,7 +41,6 @@ from thinwire.script.join_mode.optimizers.state import (
     RUN,
 )
 from thinwire.script.join_mode.process.board import MachineBoard
-from thinwire.script.join_mode.process.fallback import confirm_split
 from thinwire.script.join_mode.process.machine import (
     own_identity,
     own_ranks,
@@ -188,7 +187,6 @@ class OptimizerRegistry:
         data = self.data
         read_files()  # Ends the record of files, on every rank.
         data.training_begins()
-        confirm_split(data)
         if number not in self._origins and (not self.numbers or self.steps_of(optimizer)):
             check = partial(self._check_origin, optimizer, number, is_synchronous)
             self._origins[number] = of_first_rank(check, *own_ranks())

@@ -47,7 +47,7 @@ SAVES_NO_TIME = (
 
 
 class SplitSteps:
-    """Follows one optimizer in a run with `--batch split`, even after a fallback to sharding.
+    """Follows one optimizer in a run with `--batch split`, even if its steps cannot be split.
 
     `StepCounter` calls `step_ends` or `step_is_fast_forwarded` after each step, `report` and
     `take_update_info` when a round (an exchange of updates) begins, and then `round_is_applied`.

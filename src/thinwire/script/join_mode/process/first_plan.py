@@ -46,6 +46,7 @@ from thinwire.local_steps.resolve import resolve
 from thinwire.runs.machine import processor
 from thinwire.script.join_mode.data.loaders import InitialPlans
 from thinwire.script.join_mode.process import probe
+from thinwire.script.join_mode.requested import asks_for_local_steps
 from thinwire.script.join_mode.watch.roles import is_first_rank
 
 WHY_SHARDED = "machines/plans/why"
@@ -95,8 +96,6 @@ def plans_at_start(
 ) -> StoreCoroutine[InitialPlans]:
     """Returns the run's plans, after choosing the initial plan if there is none.
 
-    A plan that splits steps is stored only at the first step; see fallback.py.
-
     Args:
         machine: this machine's index. All machines have already stored their `SpeedInfo`.
         shapes: the ranks, batch size and gradient accumulation of each machine.
@@ -120,10 +119,14 @@ def plans_at_start(
 
     if cut.unit != "batch":
         # Shares can change in any round, so no estimate of the speeds is needed.
-        shares = shares_for([info.user_speed or 1.0 for info in speed_infos], cut)
+        may_shard = asks_for_local_steps()
+        speeds = [info.user_speed or 1.0 for info in speed_infos]
+        shares = shares_for(speeds, cut, kept=None if may_shard else 0)
         source = "typed" if any(info.user_speed for info in speed_infos) else ""
-        if max(shares) < sum(shares):  # At least two machines have a share.
-            return InitialPlans([Plan.of_all(cut.unit, shares, source)])
+        if max(shares) < sum(shares) or not may_shard:  # Shards are better than a single share.
+            yield from store_plans([Plan.of_all(cut.unit, shares, source)])
+            # Another machine may have stored its plan first, so read back the one that counts.
+            return InitialPlans((yield from read_plans(work)))
     elif options.get("batch") == "split":
         yield Create(WHY_SHARDED, cut.reason.encode())
 

@@ -20,7 +20,6 @@ from thinwire.coordination.state.phases import has_rounds
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.process.fallback import RESTART_TIMEOUT
 from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult, are_equal
 from thinwire.script.join_mode.process.host_inputs import HostInputs
 from thinwire.script.join_mode.process.machine import own_identity
@@ -34,6 +33,8 @@ from thinwire.script.join_mode.process.recipe import (
 from thinwire.script.join_mode.process.store import own_training, training_driver
 from thinwire.sync.state.states import stored_states
 
+RESTART_TIMEOUT = 60.0
+"""How many seconds to wait for the launcher to end this process."""
 OTHER_WEIGHTS = "the script has loaded weights without its optimizer's state"
 UNKNOWN_STEP = (
     f"this machine cannot continue the run, since {OTHER_WEIGHTS}, and so its step is unknown. "

@@ -89,10 +89,6 @@ class Reporter:
         self.begins(protocol.phase.optimizer, steps, is_first)
         self.tracker.joins(protocol, steps)
 
-    def shows_harm(self) -> bool:
-        """Returns whether the loss has shown a sign that local steps harm the training."""
-        return self._loss_watch is not None and self._loss_watch.has_warned()
-
     def begins(self, optimizer: int, steps: int, is_first: bool) -> None:
         """Records that the optimizer with this number is about to train, with or without rounds."""
         self.tracker.reports = is_first

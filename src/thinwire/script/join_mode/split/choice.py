@@ -12,6 +12,7 @@ from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.cut import Cut
 from thinwire.script.join_mode.split.cuts import NO_LOADER
+from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import is_first_rank
 
 TOO_SLOW = (
@@ -54,19 +55,19 @@ def log_fallback(reason: str, machines: int) -> None:
 
 
 def log_one_machine(reason: str) -> None:
-    """Logs that an elastic run cannot split its steps, and how to use two machines anyway."""
+    """Logs that a run cannot split its steps, and how to use two machines anyway."""
     if is_first_rank():
         log_warning(
             "whole-steps",
             "this script's steps cannot be split, since %s. So one machine trains, and any other "
-            "stands by. To train on two, they must shard the data, and begin together: for a new "
-            "run, add --machines 2 to the first machine's `thinwire run`. Or divide the work "
-            "yourself, with thinwire.connect", reason,
+            "stands by. To train on several, start a new run with %s: that shards the data, and "
+            "gives a different model. Or divide the work yourself, with thinwire.connect",
+            reason, option_for_shards(),
         )  # fmt: skip
 
 
 def log_no_loader() -> None:
-    """Logs how an elastic run trains a script that draws its batches itself."""
+    """Logs how an elastic run with local steps trains a script that draws its batches itself."""
     if is_first_rank():
         LOG.info(
             "the script trains without a DataLoader, so each machine takes whole steps on batches "

@@ -99,7 +99,7 @@ class StepSplitter:
         step_sampler: assigns this machine its part of each step.
         machines: the number of machines among which a step must be divisible.
         activity: tells when the script may have created another model.
-        is_elastic: whether the run is elastic, and so cannot fall back to sharding its data.
+        may_shard: whether the data is sharded if steps cannot be split. Else one machine trains.
 
     Attributes:
         begins_whole: whether every machine computes its whole first step. The machines can then
@@ -122,26 +122,24 @@ class StepSplitter:
         passes_of_batch: the number of backward passes begun on the current batch; 0 if the batch's
             place is unknown.
         on_new_cut: called when the first step has shown that micro-batches cannot be split.
-        fall_back: takes a reason, and restarts the command with sharded data if that is still
-            possible. None after the first step.
-        first_pass_at: the time at which the current training's first backward pass ended; 0 until
-            then.
+        first_gradient_at: the time at which the last backward pass of the current training's
+            first step ended; 0 until then.
         micro_batches_left: the number of backward passes left in this machine's part of the step;
             None unless micro-batches are split.
         lacks_other_parts: whether the machines with the other parts of the step are gone.
         can_skip: whether a trainer can skip steps, and their batches.
-        one_machine: the cut of an elastic run whose steps cannot be split; otherwise None.
+        one_machine: the cut of a run that leaves its steps to one machine; otherwise None.
         on_micro_batch: callbacks for the start of an accumulation window's first forward pass, and
             for the end of each backward pass in the window.
     """
 
     def __init__(
-        self, step_sampler: StepSampler, machines: int, activity: Activity, is_elastic: bool = False
+        self, step_sampler: StepSampler, machines: int, activity: Activity, may_shard: bool = True
     ) -> None:
         self.step_sampler = step_sampler
         self.machines = machines
-        self._is_elastic = is_elastic
-        self.begins_whole = is_elastic
+        self.may_shard = may_shard
+        self.begins_whole = not may_shard
         self.plain_steps = 0
         self.whole_steps = WholeSteps()
         self._activity = activity
@@ -150,7 +148,7 @@ class StepSplitter:
         self.parts = deque([StepPart()], KEPT_PARTS)
         self.count = 0
         self.began_at = 0.0
-        self.first_pass_at = 0.0
+        self.first_gradient_at = 0.0
         self.micro_batches_left: int | None = None
         self.lacks_other_parts = False
         self.can_skip = False
@@ -170,7 +168,6 @@ class StepSplitter:
         self._trained_place: tuple[int, ...] = ()
         self._figures = FigureWatch(activity, self.other_parts)
         self.on_new_cut: Callable[[], None] = lambda: None
-        self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
         self._divisors = LossDivisors(self.other_parts, TermNames(activity.models))
@@ -197,11 +194,19 @@ class StepSplitter:
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
-            return Cut("batch", reason=NO_LOADER)
-        cut = self._best_cut(role, is_final)
-        return for_one_machine(cut.reason) if cut.reason and self._is_elastic else cut
+            cut = Cut("batch", reason=NO_LOADER)
+        else:
+            cut = self._best_cut(role, is_final, self.machines)
+            if cut.reason and self._fewest_machines < self.machines:
+                cut = self._best_cut(role, is_final, self._fewest_machines)
+        return for_one_machine(cut.reason) if cut.reason and not self.may_shard else cut
 
-    def _best_cut(self, role: LoaderRole, is_final: bool) -> Cut:
+    @property
+    def _fewest_machines(self) -> int:
+        """The fewest machines among which a split is worth it. Shards would use all machines."""
+        return self.machines if self.may_shard else 2
+
+    def _best_cut(self, role: LoaderRole, is_final: bool, machines: int) -> Cut:
         """Returns the cut that suits a loader, its training loop and the model; see `cut_for`.
 
         The model is inspected only if batches would be cut into samples, since only then does it
@@ -213,7 +218,7 @@ class StepSplitter:
         elif role.prefetches_last_batch or not is_final:
             loop = self.accelerated()
         multiple = local_ranks() if role.read_mode == "split" else 1
-        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self.machines:
+        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * machines:
             multiple *= 2  # timm's Mixup rejects a batch of odd size.
         recipe = Recipe(
             batch=role.batch_size or role.seen_batch_size,
@@ -224,7 +229,7 @@ class StepSplitter:
             multiple=multiple,
             prefers_batch=loop.prefers_batch,
         )
-        cut = choose_cut(recipe, self.machines)
+        cut = choose_cut(recipe, machines)
         if cut.unit != "sample":
             return cut
         # The search is slow, so it is repeated only when the model may have changed.
@@ -234,7 +239,7 @@ class StepSplitter:
             coupled_by=loop.coupled_by or self._modules.coupled_by,
             has_batch_norm=self._modules.has_batch_norm,
         )
-        return choose_cut(recipe, self.machines)
+        return choose_cut(recipe, machines)
 
     def announce(self, cut: Cut) -> None:
         """Logs once how a loader is split, after it has been seen to feed training."""
@@ -247,7 +252,7 @@ class StepSplitter:
             routine("the machines split %s", cut.in_words)
 
     def _leave_to_one_machine(self, reason: str) -> None:
-        """Lets one machine take whole steps, since an elastic run cannot shard its data instead."""
+        """Lets one machine take whole steps, since the run must not shard its data instead."""
         if self.one_machine is None:
             self.one_machine = for_one_machine(reason)
             self._has_warned = True
@@ -274,9 +279,7 @@ class StepSplitter:
         return self._modules.is_recurrent
 
     def keep_batches(self, reason: str) -> None:
-        """Falls back to sharded data, or stops cutting batches if it is too late for that."""
-        if self.fall_back is not None:
-            self.fall_back(reason)
+        """Stops cutting batches, so that each machine computes whole steps."""
         self._keeps_batches = True
         self.warn_of_whole_steps(reason)
 
@@ -284,12 +287,6 @@ class StepSplitter:
         """Stops cutting batches, since no other machine could compute the remaining samples."""
         self._keeps_batches = True
         self._has_warned = True
-
-    def keep_windows(self, reason: str) -> None:
-        """Splits batches instead of micro-batches if possible; `accelerated` reports the reason."""
-        if self.fall_back is not None:
-            self.fall_back(reason)
-        self.on_new_cut()
 
     def warn_of_whole_steps(self, reason: str) -> None:
         """Warns once that all machines do the same work."""
@@ -335,7 +332,7 @@ class StepSplitter:
                 "the loss does not shrink with the batch, so it must use data from outside the "
                 "batch"
             )
-        # The choice between synchronous and local steps is only made at the first step.
+        # The kind of steps is known only at the first step.
         may_ask = self.other_parts.is_open or self._activity.has_new_optimizer
         is_part = part.fraction < 1 and not is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
@@ -395,9 +392,9 @@ class StepSplitter:
             reason = "the loss compares the samples of a batch with each other"
         elif is_first and (line := line_that_skips_short_batches(shape.samples)):
             reason = f"line {line} of the script leaves out a batch that has fewer samples"
-        if reason and is_first and self._is_elastic:
+        if reason and is_first and not self.may_shard:
             self._leave_to_one_machine(reason)
-        if not reason and items < MIN_SAMPLES * self.machines:
+        if not reason and items < MIN_SAMPLES * self._fewest_machines:
             reason = f"a batch of {items} would leave a machine with a single sample"
         if reason:
             self.keep_batches(reason)
@@ -509,7 +506,8 @@ class StepSplitter:
             self.micro_batches_left or self._activity.is_evaluating or is_capturing()
         ):
             self._share_losses()
-        self.first_pass_at = self.first_pass_at or REAL.monotonic()
+        if self._activity.has_new_optimizer or not self.first_gradient_at:
+            self.first_gradient_at = REAL.monotonic()
 
     def mark_micro_batch(self) -> None:
         """Calls the functions in `on_micro_batch`."""
@@ -532,5 +530,5 @@ class StepSplitter:
         self._modules = None
         self.parts.append(StepPart())
         self.began_at = 0.0
-        self.first_pass_at = 0.0
+        self.first_gradient_at = 0.0
         self.micro_batches_left = None

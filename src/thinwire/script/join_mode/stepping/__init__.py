@@ -1,7 +1,8 @@
 """The two kinds of steps, behind one interface.
 
 kind.py         the interface
+run_kind.py     finds out which kind a run takes
 local.py        local steps, with rounds
-synchronous.py  synchronous steps, which fall back to local steps where they are not supported
+synchronous.py  synchronous steps, or one machine where they are not supported
 questions.py    exchanges losses and divisors during a step, where no gradient exchange carries them
 """

@@ -24,8 +24,7 @@ from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.state.phases import Phase, announce_phase
-from thinwire.coordination.store.calls import Offline, unless_stopped
-from thinwire.errors import ConfigError
+from thinwire.coordination.store.calls import Offline
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress
 from thinwire.local_steps.worker.held import params_of, training_in
@@ -33,12 +32,10 @@ from thinwire.local_steps.worker.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.in_step import Peers
-from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker, store_key
 from thinwire.script.join_mode.optimizers.registry import (
     OptimizerRegistry,
-    make_arrival,
     param_indices,
 )
 from thinwire.script.join_mode.optimizers.state import (
@@ -53,16 +50,11 @@ from thinwire.script.join_mode.process.machine import (
 )
 from thinwire.script.join_mode.process.store import (
     newest_phase,
-    of_first_rank,
     training_driver,
 )
+from thinwire.script.join_mode.requested import why_command_is_local
 from thinwire.script.join_mode.stepping.kind import Stepping
-from thinwire.script.join_mode.synchronous.support import (
-    has_listener,
-    log_local_steps,
-    refuse_if_asked,
-    why_command_is_local,
-)
+from thinwire.script.join_mode.synchronous.support import log_local_steps
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
@@ -70,7 +62,6 @@ from thinwire.script.manual_steps import ManualSteps
 from thinwire.script.models import trained_models
 from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
 from thinwire.script.wrapped import ignored_by
-from thinwire.sync.membership.meeting import declare_local, why_not_local
 from thinwire.trainers.follow import Skipper, StepSkipper
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
@@ -90,7 +81,7 @@ class LocalStepping(Stepping):
         train_mode: detects the end of an evaluation.
 
     Attributes:
-        why_local: why this machine cannot take synchronous steps; "" if nothing is known.
+        why_local: why the run takes local steps, for the log; "" if it shards its data.
     """
 
     def __init__(
@@ -125,37 +116,14 @@ class LocalStepping(Stepping):
         is_same = isinstance(last, StepSkipper) and last.rounds is rounds[-1]
         return last if is_same else StepSkipper(rounds[-1], 0, resumed=False, anew=False)
 
-    def explain(self, reason: str) -> None:
-        """Records why this machine cannot take synchronous steps, and tells the other machines."""
-        refuse_if_asked(reason)
-        if not self.why_local and has_listener() and own_ranks()[0] == 0:
-            self.refuse_if_others_insist(reason)
-            training_driver().drive(unless_stopped(declare_local(reason)))
-        self.why_local = self.why_local or reason
-
-    def refuse_if_others_insist(self, reason: str) -> None:
-        """Raises a ConfigError if this new machine needs local steps, but a running one refuses."""
-        channel = launcher_channel()
-        if channel is None or own_ranks()[0] or self._optimizer_registry.numbers:
-            return
-        query = unless_stopped(why_not_local(reason, channel.view().peers))
-        if refusal := training_driver().drive(query):
-            raise ConfigError(f"this machine cannot join the run, since {refusal}")
-
     def take_over(self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]) -> None:
-        """Starts rounds for an optimizer that has so far stepped alone or synchronously."""
+        """Starts rounds for an optimizer that has so far stepped alone."""
         plain.remove_hooks()
         number = plain.phase.optimizer
         # `start_phase` reads the position as if from a checkpoint.
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
         params = params_of(optimizer)
         rank, size = own_ranks()
-        self.why_local = plain.why_local or self.why_local
-        if plain.why_local:
-            refuse_if_asked(plain.why_local)
-        if not plain.has_trained:
-            self._attach_newcomer(plain, optimizer, models)
-            return
         newest = newest_phase(number, len(params), rank, size)
         current_indices = {*param_indices(training_in(optimizer), params)}
         # A machine that joins later trains the initial tensors, unless a phase lists other tensors.
@@ -172,18 +140,6 @@ class LocalStepping(Stepping):
             self._optimizer_registry.defer(
                 optimizer, number, sorted(plain.trained), was_cut_off=True
             )
-
-    def _attach_newcomer(
-        self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]
-    ) -> None:
-        """Starts rounds for an optimizer that found, before it trained, a run with local steps."""
-        number = plain.phase.optimizer
-        if not plain.steps:
-            del LOADED_STATES[optimizer]
-        await_models = make_arrival(optimizer, number).await_models
-        of_first_rank(lambda: training_driver().drive(await_models()), *own_ranks())
-        self._optimizer_registry.numbers.remove(number)
-        self._attach_newest(optimizer, number, models)
 
     def _attach_newest(
         self, optimizer: Optimizer, number: int, models: list[Any], was_alone: bool = False
@@ -310,8 +266,6 @@ class LocalStepping(Stepping):
         protocol = protocol_for(phase, self._data.plans)
         protocol.may_pause = may_pause and self._reporter is not None
         protocol.may_drop = self._may_drop_machines
-        if self._reporter is not None and has_listener():
-            protocol.slow_rounds.is_harmed = self._reporter.shows_harm
         return protocol
 
     def _may_drop_machines(self) -> bool:

@@ -1,10 +1,9 @@
-"""Gives an optimizer synchronous steps, if the script, the link and the run allow them.
+"""Gives an optimizer synchronous steps, unless the user has asked for local steps.
 
 world.py calls `backward_begins` and `backward_ended` around each backward pass,
 `gradients_are_needed` before clipping or unscaling, and `attach` at an optimizer's first step. If
-`attach` returns False, the optimizer takes local steps, with *rounds* that exchange updates. A
-training is *intolerant* if noise may harm it, which rules out local steps. If synchronous steps are
-unsupported as well, one machine trains alone, and the others stand by.
+`attach` returns False, the optimizer takes local steps, with *rounds* that exchange updates. If
+the script cannot take synchronous steps, one machine trains alone, and the others stand by.
 """
 
 from __future__ import annotations
@@ -18,12 +17,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.private_apis.torch import untransformed
-from thinwire.coordination.state.phases import has_rounds
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry, param_indices
-from thinwire.script.join_mode.process.fallback import confirm_split
 from thinwire.script.join_mode.process.machine import (
     own_ranks,
 )
@@ -32,9 +29,11 @@ from thinwire.script.join_mode.process.store import (
     of_first_rank,
     training_driver,
 )
+from thinwire.script.join_mode.requested import has_listener, why_command_is_local
 from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
+from thinwire.script.join_mode.stepping.run_kind import why_run_is_local
 from thinwire.script.join_mode.synchronous.additivity import (
     BYPASSES_LIBRARY,
     NO_LOSS,
@@ -46,23 +45,19 @@ from thinwire.script.join_mode.synchronous.interrupt import InterruptHandler
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.join_mode.synchronous.support import (
-    asked_for,
+    NEEDS_LOCAL_STEPS,
     can_catch_up,
-    has_listener,
     refuse_if_asked,
     setting,
-    why_command_is_local,
     why_unsupported,
 )
 from thinwire.sync.common.memory import compile_kernels
-from thinwire.sync.common.tolerance import CLASS_LOSS, ends_in, why_intolerant
-from thinwire.sync.costs.admission import why_no_local_steps
-from thinwire.sync.membership.candidate import HAS_ROUNDS
-from thinwire.sync.membership.meeting import read_why_local
 from thinwire.sync.reducer.checksums import is_dense
 from thinwire.sync.state.states import Steps, read_steps, steps_in, stored_states
 from thinwire.trainers.follow import Skipper
 from thinwire.trainers.hooked import innermost
+
+NO_LISTENER = "a bucket or a folder needs several requests for each exchange"
 
 
 class SynchronousStepping(Stepping):
@@ -70,13 +65,16 @@ class SynchronousStepping(Stepping):
 
     Args:
         optimizer_registry: the optimizers of this process.
-        local: the fallback, which is told why an optimizer cannot take synchronous steps.
+        local: is told why the run takes local steps.
+        is_trial: whether `thinwire plan` times the script, which then takes any steps that it can.
 
     Attributes:
         grad_results: the results of the script's calls of `torch.autograd.grad`.
     """
 
-    def __init__(self, optimizer_registry: OptimizerRegistry, local: LocalStepping) -> None:
+    def __init__(
+        self, optimizer_registry: OptimizerRegistry, local: LocalStepping, is_trial: bool
+    ) -> None:
         self.grad_results = GradResults()
         self._optimizer_registry = optimizer_registry
         self._data = optimizer_registry.data
@@ -86,7 +84,8 @@ class SynchronousStepping(Stepping):
             MutableMapping[Optimizer, SynchronousSteps], optimizer_registry.follower.synchronous
         )
         self._session: SyncSession | None = None
-        self._has_class_loss = False
+        self._is_trial = is_trial
+        self._knows_kind = False
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
         self._first_steps: WeakKeyDictionary[Optimizer, FirstStep] = WeakKeyDictionary()
@@ -101,41 +100,20 @@ class SynchronousStepping(Stepping):
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
         data = self._data
-        intolerance = why_intolerant([optimizer], models, self._has_class_loss)
-        may_be_alone = bool(intolerance) and can_catch_up(optimizer)
-        may_be_alone = may_be_alone and self._may_leave_to_one_machine(optimizer, number)
-        if may_be_alone:
-            data.why_no_own_batches = f"{NO_LOADER}. {why_no_local_steps(intolerance)}"
+        reason = self._why_unsupported(optimizer, models)
+        is_local = self.run_is_local(optimizer, number, reason)
         data.training_begins()
-        confirm_split(data)
         if not (self._follower.plain or self._follower.rounds):
             self._time_whole_steps(optimizer)
-        if data.machines == 1:
+        if is_local:
             return False
-        if not data.splits_steps:
-            refuse_if_asked("its steps are not split")
-            return False
-        reason = why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
-        why_alone = ""
-        if reason and may_be_alone:
-            why_alone = f"{reason}. {why_no_local_steps(intolerance)}"
-        elif reason:
-            self._local.explain(reason)
-            return False
+        if not reason and data.step_sampler.cut.reason == NO_LOADER:
+            reason = NO_LOADER
+        if reason:
+            refuse_if_asked(reason)
         session = self._session
-        if session is None:
-            why_local, has_state = of_first_rank(
-                partial(_why_run_is_local, optimizer, number), *own_ranks()
-            )
-            if why_local and not has_state:
-                self._local.explain(why_local)
-                return False
-            if why_local:  # The session only loads the stored state, and local steps follow.
-                self._local.refuse_if_others_insist(why_local)
-        elif session.why_local or self._follower.rounds:
-            return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
-            session = self._session = self._new_session(optimizer, number, models, why_local)
+            session = self._session = self._new_session(optimizer, number, models)
         else:
             self._optimizer_registry.note_start(optimizer, number)
         # The count of backward passes at the optimizer's creation; if unknown, assume one since.
@@ -147,35 +125,61 @@ class SynchronousStepping(Stepping):
         )
         self._follower.synchronize(optimizer, steps)
         first_step = self._first_steps.pop(optimizer, FirstStep())
-        session.why_intolerant = intolerance
+        why_alone = reason and NEEDS_LOCAL_STEPS.format(reason)
         session.stop_splitting(why_alone or self._why_not_additive(optimizer, first_step, passes))
         is_unscaled = optimizer in self._unscaled
         steps.synchronize(
             optimizer, session, models, passes, first_step.marks, self.grad_results, is_unscaled
         )
-        if session.why_local and not steps.steps_behind:
-            del self._steps[optimizer]
-            self._local.take_over(steps, optimizer, models)
         return True
 
-    def why_unshared(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
-        """Returns why an optimizer must not take local steps, and cannot even stand by; or ""."""
-        data = self._data
-        if can_catch_up(optimizer) or not data.activity.counts.backward:
-            return ""
-        intolerance = why_intolerant([optimizer], models, self._has_class_loss)
-        is_split = data.is_elastic or data.splits_steps
-        if not (intolerance and is_split and self._may_leave_to_one_machine(optimizer, 0)):
-            return ""
-        cause = why_unsupported(optimizer, models, has_launcher=True)
-        return f"{cause}. {why_no_local_steps(intolerance)}"
+    def run_is_local(self, optimizer: Optimizer, number: int, why_unsupported: str) -> bool:
+        """Returns whether the run takes local steps. The first call decides that for the process.
 
-    def look_at_loss(self, losses: Any) -> None:
-        """Notes the kind of a loss that precedes an optimizer's first step."""
-        self._has_class_loss = self._has_class_loss or ends_in(losses, CLASS_LOSS)
+        Args:
+            optimizer: an optimizer at its first step.
+            number: the optimizer's number in the script.
+            why_unsupported: why the optimizer cannot take synchronous steps; "" if it can.
+        """
+        data = self._data
+        if self._knows_kind:
+            return data.takes_local_steps
+        self._knows_kind = True
+        if not data.is_elastic:  # The machines agree on a plan, which may shard the data.
+            data.training_begins()
+            if not data.splits_steps:
+                data.takes_local_steps = True
+                return True
+        if not self._has_listener:
+            reason = NO_LISTENER
+        elif self._optimizer_registry.reporter is None:
+            reason = why_command_is_local()
+        elif self._is_trial and why_unsupported:
+            reason = why_unsupported
+        else:
+            reason = of_first_rank(partial(why_run_is_local, optimizer, number), *own_ranks())
+        if reason:
+            refuse_if_asked(reason)
+        self._local.why_local = reason
+        data.takes_local_steps = bool(reason)
+        return data.takes_local_steps
+
+    def why_unshared(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
+        """Returns why an optimizer cannot take the run's steps, and cannot even stand by; or ""."""
+        can_stand_by = can_catch_up(optimizer) and self._optimizer_registry.reporter is not None
+        if can_stand_by or not self._data.activity.counts.backward:
+            return ""
+        reason = self._why_unsupported(optimizer, models)
+        if self.run_is_local(optimizer, 0, reason):
+            return ""
+        refuse_if_asked(reason)
+        return NEEDS_LOCAL_STEPS.format(reason)
+
+    def _why_unsupported(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
+        return why_unsupported(optimizer, models, self._optimizer_registry.reporter is not None)
 
     def _new_session(
-        self, optimizer: Optimizer, number: int, models: list[nn.Module], why_local: str
+        self, optimizer: Optimizer, number: int, models: list[nn.Module]
     ) -> SyncSession:
         registry = self._optimizer_registry
         if own_ranks()[0] == 0:
@@ -187,22 +191,13 @@ class SynchronousStepping(Stepping):
         channel = launcher_channel()
         assert channel is not None
         tracker = registry.reporter.tracker
-        session = SyncSession(self._data, channel, tracker, optimizer, interrupts, why_local)
+        session = SyncSession(self._data, channel, tracker, optimizer, interrupts)
         session.replica.scaler = self.scaler
         if number:
             steps_before = of_first_rank(partial(_steps_before, number), *own_ranks())
             session.replica.skipped_optimizers = dict(steps_in(steps_before))
         registry.synchronous_steps = lambda: session.replica.steps
         return session
-
-    def _may_leave_to_one_machine(self, optimizer: Optimizer, number: int) -> bool:
-        """Returns False if the user or the run's history has chosen local steps."""
-        if not self._has_listener or self._optimizer_registry.reporter is None or asked_for():
-            return False
-        if self._follower.rounds or self._data.machines == 1:
-            return False
-        reason, _ = of_first_rank(partial(_why_run_is_local, optimizer, number), *own_ranks())
-        return not reason
 
     def _why_not_additive(self, optimizer: Optimizer, first_step: FirstStep, passes: int) -> str:
         """Returns why an optimizer's first step shows that parts would not add up; or "".
@@ -266,7 +261,7 @@ class SynchronousStepping(Stepping):
         )
         is_only_one = all(params.isdisjoint(map(id, params_of(o))) for o in other_optimizers)
         is_new = optimizer not in self._follower.plain and not self._follower.rounds
-        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
+        is_plain = not (self._data.takes_local_steps or self._why_unsupported(optimizer, []))
         return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
 
     def scaler(self) -> Any:
@@ -337,16 +332,3 @@ def _steps_before(number: int) -> Steps:
     for name in drive(stored_states())[-1:]:
         counts |= drive(read_steps(name))
     return {earlier: steps for earlier, steps in counts.items() if earlier < number}
-
-
-def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
-    """Returns why the run takes local steps, or "", and whether a stored state must be loaded.
-
-    The flag is True if the run has no rounds yet, and its model exists only in a state that
-    synchronous steps have stored.
-    """
-    drive = training_driver().drive
-    if drive(has_rounds(number, len(params_of(optimizer)))):
-        return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False
-    reason = why_command_is_local()
-    return reason, bool(reason and drive(stored_states()))

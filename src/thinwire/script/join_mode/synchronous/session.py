@@ -65,7 +65,6 @@ from thinwire.script.join_mode.synchronous.interrupt import InterruptHandler
 from thinwire.script.join_mode.synchronous.replica import ScriptReplica, Trained
 from thinwire.script.join_mode.synchronous.saves import SaveRepairs
 from thinwire.script.join_mode.synchronous.support import (
-    asked_for,
     differences_to_one_machine,
     setting,
     warn_of_unused_settings,
@@ -126,7 +125,6 @@ class _Broadcast(NamedTuple):
         plans: the run's latest plans, as `stored_plans` gives them; None if they have not changed.
         in_group: whether the next exchange is with other machines.
         is_needed: whether the machine must meet the others in the next step.
-        why_local: why the run takes local steps from now on; "" if it does not.
         repaired: the optimizers whose weights the first rank has replaced.
         result: the return value of the call.
     """
@@ -134,7 +132,6 @@ class _Broadcast(NamedTuple):
     plans: list[Any] | None
     in_group: bool
     is_needed: bool
-    why_local: str
     repaired: list[int]
     result: Any
 
@@ -177,14 +174,11 @@ class SyncSession:
         tracker: keeps the status for the launcher.
         optimizer: the first optimizer that takes a step.
         interrupts: handles the signals that would end the script.
-        why_local: why the session only loads a stored state, and local steps follow; else "".
 
     Attributes:
         replica: the script's weights and optimizers.
         in_group: whether the machine's next exchange is with other machines.
-        why_local: why the run takes local steps from now on; "" if it does not.
-        why_intolerant: see `TrainingEstimates`.
-        rehearsal: under `thinwire plan`, compresses the gradients of a machine that is alone.
+        rehearsal: the rehearsal of `thinwire plan`, if it has begun.
         has_trained: whether the script has taken a step that counts.
     """
 
@@ -195,7 +189,6 @@ class SyncSession:
         tracker: StatusTracker,
         optimizer: Optimizer,
         interrupts: InterruptHandler,
-        why_local: str = "",
     ) -> None:
         self.interrupts = interrupts
         self._placement = MeanPlacement(
@@ -208,8 +201,6 @@ class SyncSession:
         self.replica.step_costs = self._costs
         self.replica.step_estimates = self._estimates
         self.in_group = False
-        self.why_local = why_local
-        self.why_intolerant = ""
         self.rehearsal: Rehearsal | None = None
         self.has_trained = False
         self._data = data
@@ -222,7 +213,9 @@ class SyncSession:
         self._drops = BatchDrops(data, self.replica)
         self._losses = data.splitter.losses
         data.splitter.on_batch_end = self._batch_ends
-        self._first_step_seconds = max(0.0, data.splitter.first_pass_at - data.splitter.began_at)
+        self._first_step_seconds = max(
+            0.0, data.splitter.first_gradient_at - data.splitter.began_at
+        )
         self._save_repairs: dict[int, SaveRepairs] = {}
         self._folders: dict[int, str] = {}
 
@@ -262,7 +255,6 @@ class SyncSession:
             driver=open_driver(follow=followed_steps(data.machines)),
             network=machine.network(TRAFFIC, self._channel),
             replica=self.replica,
-            local_steps="forbidden" if asked_for() == "gradients" else "allowed",
             keeps_machines=machine.keeps_machines,
             min_bits=machine.min_bits,
             kept_states=machine.kept_states(Phase(training=own_training().number).folder),
@@ -276,7 +268,6 @@ class SyncSession:
             ends_at_signal=True,
         )
         stepper = Stepper(setup, data.plans, self, self._means, self._times, self._tracker, options)
-        stepper.manager.member.fall_back(self.why_local)
         if data.splitter.began_at:
             stepper.note_first_step(data.splitter.began_at, self._first_step_seconds)
         data.splitter.on_micro_batch.append(stepper.timer.mark_micro_batch)
@@ -310,11 +301,11 @@ class SyncSession:
         """Returns whether a single-rank machine has lost its group since its last exchange."""
         if self._stepper is None or self._size > 1 or not self.in_group:
             return False
-        return self._stepper.manager.member.group is None and not self.why_local
+        return self._stepper.manager.member.group is None
 
     def _is_wanted_by_all_ranks(self) -> bool:
         """Returns whether a machine that trains alone must meet machines that have arrived."""
-        if self.in_group or self.why_local:
+        if self.in_group:
             return False
         if not is_wanted(self._channel.view()) or self._channel.is_stopping():
             return False
@@ -385,7 +376,6 @@ class SyncSession:
             message = _Broadcast(*of_first_rank(stepper_call, self._rank, self._size))
         self.in_group = message.in_group
         self._must_meet = message.is_needed
-        self.why_local = message.why_local
         if message.plans is not None:
             step_sampler = self._data.step_sampler
             step_sampler.follow(plans_in(message.plans, step_sampler.plans[-1]))
@@ -411,9 +401,7 @@ class SyncSession:
             plans = stored_plans(self._plans)
         repaired = [*stepper.repaired]
         stepper.repaired.clear()
-        why_local = manager.why_local
-        is_needed = manager.is_needed() and not why_local
-        return _Broadcast(plans, member.group is not None, is_needed, why_local, repaired, result)
+        return _Broadcast(plans, member.group is not None, manager.is_needed(), repaired, result)
 
     def _from_first_rank(self, entries: dict[str, Any]) -> dict[str, Any]:
         if self._size == 1:
@@ -504,11 +492,10 @@ class SyncSession:
         if self.in_group:
             self._average_in_group(trained, optimizer, part, label, marks)
         else:
-            splitter.lacks_other_parts |= was_in_group and not self.why_local
+            splitter.lacks_other_parts |= was_in_group
             self._train_alone(trained)
-            if self.rehearsal is not None:
-                self._rehearse(self.rehearsal, trained, optimizer)
-        self.has_trained = self.has_trained or not self.why_local
+            self._rehearse(trained, optimizer)
+        self.has_trained = True
         self._has_gradient = True
         self._losses.clear()
         self._update_splitter()
@@ -594,9 +581,7 @@ class SyncSession:
     def _update_splitter(self) -> None:
         """Tells the splitter which machines take part in the next step."""
         splitter = self._data.splitter
-        if self.why_local:
-            splitter.other_parts.close()
-        elif self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
+        if self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
             assert self._stepper is not None
             group = self._stepper.manager.member.group
             members = (group.view.group, group.view.token, *group.members) if group else ()
@@ -627,27 +612,38 @@ class SyncSession:
         return _StepTotal(fraction, self._weight, parts[0].plan, number, has_evaluated)
 
     def _train_alone(self, trained: Trained) -> None:
-        if self.replica.lacking and not self.why_local:
+        if self.replica.lacking:
             raise ConfigError(LOST_STEPS.format(self.replica.lacking))
         if self._stepper is not None and self.rehearsal is None:
             self._stepper.trains_alone()
         if trained.steps() % TRAINED_INTERVAL == 0:
             self.replica.note_trained(trained)
 
-    def _rehearse(self, rehearsal: Rehearsal, trained: Trained, optimizer: Optimizer) -> None:
+    @property
+    def _running_rehearsal(self) -> Rehearsal | None:
+        if self.rehearsal is not None or self._stepper is None:
+            return self.rehearsal
+        return self._stepper.manager.member.rehearsal
+
+    def _rehearse(self, trained: Trained, optimizer: Optimizer) -> None:
+        """Compresses the gradients of a step alone, if a rehearsal is running."""
+        rehearsal = self._running_rehearsal
+        self._data.splitter.records_losses = rehearsal is not None
+        if rehearsal is None:
+            return
         params = training_in(optimizer)
         if not are_finite(p.grad for p in params if p.grad is not None):
             return
         scale = float(self._loss_scale())
         loss = next(iter(self._losses.means().values()), 0.0) * self._losses.passes / scale
-        mean = self._means.of(trained.number, params, has_stepped=True)
-        rehearsal.compress(
-            mean, loss, 1.0 if trained.is_unscaled else scale, not self.why_intolerant
+        mean = self._means.of(
+            trained.number, params, has_stepped=trained.steps() > trained.first_step + 1
         )
+        rehearsal.compress(mean, loss, 1.0 if trained.is_unscaled else scale)
 
     def _report_to_launcher(self, trained: Trained) -> None:
         folder = self._folders[trained.number]
-        is_alone = not self.in_group or bool(self.why_local)
+        is_alone = not self.in_group
         if is_alone != (folder in self._tracker.status.alone):
             self._tracker.trains(folder, is_alone)
 
@@ -795,14 +791,14 @@ class SyncSession:
 
     def _estimates(self) -> TrainingEstimates:
         exchanges = max(1, len(self._last_exchanges))
-        return TrainingEstimates(
-            self._first_step_seconds, self._steps_left(), exchanges, self.why_intolerant
-        )
+        # A rehearsal runs on the first rank, whose gradients must stay those of the other ranks.
+        can_rehearse = self._size == 1 and exchanges == 1
+        return TrainingEstimates(self._steps_left(), exchanges, can_rehearse)
 
     def _costs(self, machines: int) -> StepCosts:
         """Estimates the costs of a step in equal parts for `machines`, without the link's."""
         entries = self._entries()
-        seconds = self._first_step_seconds
+        seconds = self._first_step_seconds / machines  # The first step is whole.
         if self._times.steps:
             part_seconds, fraction = self._times.quick()
             seconds = part_seconds / fraction / machines
@@ -817,13 +813,15 @@ class SyncSession:
         """Runs before an optimizer applies its gradients."""
         if self._stepper is not None and self._stepper.probe is not None:
             self._stepper.optimizer_steps([optimizer])
-        if self.rehearsal is not None:
-            self.rehearsal.optimizer_steps([optimizer])
+        if not self.in_group and (rehearsal := self._running_rehearsal) is not None:
+            rehearsal.optimizer_steps([optimizer])
 
     # Between two steps.
 
     def step_ends(self, trained: Trained) -> None:
         """Runs after each training step, even if the step was skipped."""
+        if not self.in_group and (rehearsal := self._running_rehearsal) is not None:
+            rehearsal.step_ends()
         if self._stepper is None:
             return
         may_wait = self.in_group and not is_capturing()
@@ -848,12 +846,6 @@ class SyncSession:
         assert self._stepper is not None
         return SharedEvaluation(self._stepper.manager, name, self._tracker, self._times)
 
-    def rounds_begin(self) -> None:
-        """Runs when the run turns to local steps."""
-        if self._stepper is not None:
-            self._data.splitter.whole_steps.seconds = self._times.seconds_alone()
-            self._stepper.rounds_begin()
-
     # The end.
 
     def store_at_interrupt(self) -> None:
@@ -874,7 +866,7 @@ class SyncSession:
 
     def training_ends(self) -> None:
         """Stores the trained model if this machine is the leader, and logs the run's speedup."""
-        if self._stepper is None or self.why_local:
+        if self._stepper is None:
             return
         is_complete = not (has_failed() or self._channel.was_signalled())
         is_caught_up = not self.replica.is_behind

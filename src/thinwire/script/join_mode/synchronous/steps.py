@@ -93,25 +93,12 @@ class SynchronousSteps(CountedSteps, Synchronous):
         return self._session.replica.is_behind
 
     @property
-    def why_local(self) -> str:
-        return self._session.why_local
-
-    @property
-    def has_trained(self) -> bool:
-        return self._session.has_trained
-
-    @property
     def is_averaged(self) -> bool:
         """Whether no backward pass has followed the last exchange."""
         return not self._counter.has_new_passes(self._follower.passes)
 
     def step_begins(self, optimizer: Optimizer) -> None:
-        if not (self._is_new_step(optimizer) and self.why_local):
-            return
-        # Switching to rounds now would remove the hooks that must skip this step.
-        if not (self.steps_behind or self._trained.is_skipped or self._trained.is_dropped):
-            self._look_at_tensors(optimizer)
-            self._follower.turn_to_rounds(optimizer)
+        self._is_new_step(optimizer)
 
     # The gradient.
 
@@ -273,11 +260,6 @@ class SynchronousSteps(CountedSteps, Synchronous):
         self.steps += skipped
         self._data.step_sampler.skims = False
         return skipped
-
-    def remove_hooks(self) -> None:
-        super().remove_hooks()
-        if self.why_local:
-            self._session.rounds_begin()
 
     def end(self) -> None:
         self._during_step.close()

@@ -19,14 +19,14 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.backward_steps import BackwardSteps
+from thinwire.script.join_mode.requested import asked_for
 from thinwire.script.manual_steps import ManualSteps
 from thinwire.trainers.site_join import OPEN_BLOCKS
-from thinwire.transport.listener.address import SCHEME
 
-
-def asked_for() -> str:
-    """Returns the value of `--sync`, or "" if the option was not given."""
-    return str(command_options()["join"].get("sync") or "")
+NEEDS_LOCAL_STEPS = (
+    "{}. To train on several machines, start a new run with --sync updates: its local steps give "
+    "a different model"
+)
 
 
 def setting(name: str) -> object:
@@ -45,26 +45,9 @@ def warn_of_unused_settings() -> None:
             )
 
 
-def why_command_is_local() -> str:
-    """Returns how the command asks for local steps; "" if it does not."""
-    options = command_options()
-    if asked_for() == "updates":
-        return "the command has --sync updates"
-    if options.get("preset") or options.get("arguments"):
-        return "the command sets a preset or its arguments"
-    return ""
-
-
-def has_listener() -> bool:
-    """Returns whether the machines meet at a listener's port, and not in a bucket or a folder."""
-    return str(command_options()["join"]["where"]).startswith(SCHEME)
-
-
 def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launcher: bool) -> str:
     """Returns why an optimizer whose steps are split cannot take them synchronously, or ""."""
     params = params_of(optimizer)
-    if not has_listener():
-        return "a bucket or a folder needs several requests for each exchange"
     if not has_launcher:
         return "the script and its launcher run on separate hosts"
     if isinstance(optimizer, ManualSteps):
@@ -114,7 +97,7 @@ def log_local_steps(reason: str) -> None:
     """Logs that the run takes local steps, and how that affects the trained model."""
     LOG.info(
         "the machines take local steps, since %s. They exchange updates every few steps, so the "
-        "model ends up close to one machine's, but not the same", reason,
+        "model will differ from one machine's", reason,
     )  # fmt: skip
 
 

@@ -38,7 +38,6 @@ from thinwire.script.join_mode.trial.device_costs import (
     wait_for_device,
 )
 from thinwire.sync.gradients.widths import SAFE_BITS
-from thinwire.sync.harm.guard import LONG_PATIENCE
 from thinwire.sync.harm.rehearsal import Rehearsal
 
 WARM_UP_STEPS = 2
@@ -49,7 +48,7 @@ MAX_SECONDS = 40.0
 ENOUGH_STEPS = 24
 """A trial ends after `MAX_SECONDS`, or after `MIN_SECONDS` if each size has this many steps."""
 MIN_REHEARSED_STEPS = 14
-MAX_REHEARSED_STEPS = 2 * LONG_PATIENCE
+MAX_REHEARSED_STEPS = 128
 REHEARSAL_SECONDS = 10.0
 """Gradients are compressed for this long, within these numbers of steps."""
 USES_CONNECT = "the script calls thinwire.connect, whose steps only its own loop can split"
@@ -129,7 +128,7 @@ class Trial:
 
     def _begin_rehearsal(self) -> None:
         session = self._session()
-        if session is None or session.why_alone or session.why_local:
+        if session is None or session.why_alone:
             end_trial(self._result())
         self._rehearsal = session.rehearsal = Rehearsal()
         self._data.splitter.records_losses = True

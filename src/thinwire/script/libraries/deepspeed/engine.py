@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, cast
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -25,6 +26,7 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.optimizers.state import StateInStore
 from thinwire.script.join_mode.process.experiment import confirm_run
+from thinwire.script.join_mode.synchronous.support import NEEDS_LOCAL_STEPS, refuse_if_asked
 from thinwire.script.join_mode.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
 from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
@@ -175,6 +177,9 @@ class EngineAdapter:
         self._masters_stale = False
 
 
+NOT_SYNCHRONOUS = "DeepSpeed reduces and clips the gradients itself"
+_UNSHARED: WeakSet[Any] = WeakSet()
+"""The engines that train on one machine, since the run does not take local steps."""
 _ADAPTERS: list[EngineAdapter] = []
 """The adapters of the engines whose rounds are running."""
 
@@ -188,8 +193,11 @@ def make_optimizer(_: Any, make: Call) -> Any:
 def take_step(engine: Any, model_step: Call) -> Any:
     """Runs an engine's step as a local step, including one that it skips after an overflow."""
     adapter = _find_adapter(engine)
-    if adapter is None:
+    if adapter is None and engine not in _UNSHARED:
         adapter = _attach(engine)
+    if engine in _UNSHARED:
+        with replaced(follower(), "ignores_steps", True):
+            return model_step()
     if adapter is None:
         return model_step()
     with replaced(engine.optimizer, "step", partial(adapter.local_step, engine.optimizer.step)):
@@ -236,7 +244,8 @@ def _find_adapter(engine: Any) -> EngineAdapter | None:
 def _attach(engine: Any) -> EngineAdapter | None:
     """Starts rounds for an engine.
 
-    Returns None if the engine steps a plain optimizer, which gets its rounds like any other.
+    Returns None if the engine steps a plain optimizer, which gets its rounds like any other,
+    or if the run does not take local steps.
     """
     if (feature := deepspeed.unsupported(engine)) is not None:
         raise ConfigError(
@@ -268,7 +277,11 @@ def _attach(engine: Any) -> EngineAdapter | None:
     confirm_run(engine.global_steps)
     phase = Phase(world.optimizer_registry.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
-    world.local.explain("DeepSpeed reduces and clips the gradients itself")
+    if not world.synchronous.run_is_local(optimizer, phase.optimizer, NOT_SYNCHRONOUS):
+        refuse_if_asked(NOT_SYNCHRONOUS)
+        world.cannot_share(NEEDS_LOCAL_STEPS.format(NOT_SYNCHRONOUS))
+        _UNSHARED.add(engine)
+        return None
     world.optimizer_registry.arrive(optimizer, phase.optimizer, [])
     rounds = world.local.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)

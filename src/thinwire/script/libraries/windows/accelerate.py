@@ -196,7 +196,7 @@ class LoopWindows:
             self._check = None
         if reason:
             self._why_no_window = reason
-            self._data.splitter.keep_windows(reason)
+            self._data.splitter.on_new_cut()
 
     def accumulate_begins(self, accelerator: Any) -> None:
         """Makes this machine's last micro-batch the last of the accelerator's window."""

@@ -1,4 +1,4 @@
-"""The searches come close to the best fixed choice, and leave a healthy run alone."""
+"""The controller comes close to the best fixed choice, and leaves a healthy run alone."""
 
 from dataclasses import replace
 from statistics import fmean, mode
@@ -7,16 +7,30 @@ import pytest
 
 from tests.sync.costs.model import ALONE, Job, Run, Scenario, from_seed, share_of_best
 from thinwire.algorithm.step_report import StepReport
+from thinwire.sync.costs.admission import costs_in
 from thinwire.sync.costs.bottleneck import describe_bottleneck
-from thinwire.sync.costs.machine_search import MachineSearch
+from thinwire.sync.costs.controller import Controller, Review
 from thinwire.sync.costs.steps import GroupStep
+from thinwire.sync.costs.timings import Timings
 from thinwire.sync.reducer.frames import Report, StepSample
 
 
 @pytest.mark.parametrize("tail", [0.0, 0.8])
 def test_nothing_is_tried_while_the_machines_are_busy_computing(tail) -> None:
-    job = Job(per_bit=0.002, tail=tail)
-    assert set(Run(Scenario(job, later=replace(job, whole=5), steps=600)).widths) == {4}
+    job = Job(per_bit=0.00005, tail=tail)
+    assert set(Run(Scenario(job, later=replace(job, whole=5), steps=600)).widths) == {16}
+
+
+def test_a_slow_link_gets_its_width_without_those_between() -> None:
+    assert set(Run(Scenario(Job(per_bit=0.3), steps=200)).widths) == {0.5}
+
+
+def test_a_link_that_was_never_fast_enough_is_given_up_within_seconds() -> None:
+    assert set(Run(Scenario(Job(whole=0.3, per_bit=1), steps=200)).widths[14:]) == {ALONE}
+
+
+def test_outages_do_not_end_a_group_that_gains_in_spite_of_them() -> None:
+    assert ALONE not in Run(from_seed(93)).widths
 
 
 def test_low_rank_factors_are_not_kept_if_they_cost_more_than_they_save() -> None:
@@ -24,8 +38,8 @@ def test_low_rank_factors_are_not_kept_if_they_cost_more_than_they_save() -> Non
 
 
 def test_the_width_follows_a_link_that_changes() -> None:
-    slow, fast = Job(per_bit=0.3), Job(per_bit=0.001)
-    for first, later, widths in (slow, fast, [0.5, 4]), (fast, slow, [4, 0.5]):
+    slow, fast = Job(per_bit=0.3), Job(per_bit=0.0002)
+    for first, later, widths in (slow, fast, [0.5, 16]), (fast, slow, [16, 0.5]):
         run = Run(Scenario(first, later, steps=400))
         assert [mode(run.widths[at : at + 40]) for at in (30, 230)] == widths
 
@@ -68,35 +82,41 @@ def reports_of(machines, part, whole, **more):
     return dict.fromkeys(range(machines), Report(step, is_whole_current=True, **more))
 
 
-def search_after(steps, reports):
-    search = MachineSearch()
+def controller_after(steps, reports):
+    controller = Controller(Timings(4))
     for step in steps:
-        search = search.after([step], reports, 4)
-    return search
+        controller = controller.after([step], Review(reports, costs_in(reports), {4: 0}))
+    return controller
 
 
 def test_only_the_machine_that_stalls_is_left_out_of_three() -> None:
-    search = search_after(steps_of([1], [1, 1, 1, 6], [1]), reports_of(3, 1, 3))
-    assert search.wants_trial
-    assert search.alternative.machines == [0, 2]
+    controller = controller_after(steps_of([1], [1, 1, 1, 6], [1]), reports_of(3, 1, 3))
+    assert controller.wants_trial
+    assert controller.alternative.machines == [0, 2]
+
+
+def test_the_listener_is_in_every_subset() -> None:
+    reports = reports_of(3, 1, 3)
+    reports[1] = reports[1]._replace(is_listener=True)
+    assert 1 in controller_after(steps_of([1], [1, 1, 1, 6], [1]), reports).alternative.machines
 
 
 def test_one_long_pause_is_no_reason_for_a_trial() -> None:
     steps = steps_of([0.5], [0.5] * 10 + [120] + [0.5] * 30)
-    assert not search_after(steps, reports_of(2, 0.5, 1)).wants_trial
+    assert not controller_after(steps, reports_of(2, 0.5, 1)).wants_trial
 
 
 def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:
     steps = steps_of([1.1], [1.1])
     shared = {"host": 7, "contention": 0.5}
-    assert search_after(steps, reports_of(2, 1.1, 2, solo_steps=3, **shared)).wants_trial
-    assert not search_after(steps, reports_of(2, 1.1, 2, solo_steps=1, **shared)).wants_trial
+    assert controller_after(steps, reports_of(2, 1.1, 2, solo_steps=3, **shared)).wants_trial
+    assert not controller_after(steps, reports_of(2, 1.1, 2, solo_steps=1, **shared)).wants_trial
 
 
 @pytest.mark.parametrize(("shared_work", "is_slower"), [(10.0, False), (2.0, True)])
 def test_shared_work_in_every_step_counts_for_one_machine_too(shared_work, is_slower) -> None:
     reports = reports_of(2, 0.5, 1, shared_work=shared_work)
-    assert search_after(steps_of([0.5], [0.5], cost=5), reports).wants_trial == is_slower
+    assert controller_after(steps_of([0.5], [0.5], cost=5), reports).wants_trial == is_slower
 
 
 @pytest.mark.parametrize(
