@@ -18,6 +18,8 @@ from typing import NamedTuple
 CHEAP_SHARE = 0.02
 CHEAP_SECONDS = 0.001
 """More bits are free if they add less than this share of a step, or less than timings resolve."""
+CHANCE = 0.5
+"""The assumed probability that the guard will allow a narrower width."""
 
 
 class Width(NamedTuple):
@@ -59,7 +61,7 @@ def choose(
     pause: float = 0.0,
     later_pause: float = math.inf,
 ) -> Choice:
-    """Returns the machines and the width with which the remaining steps end soonest.
+    """Returns the machines and the width with which the remaining steps should end soonest.
 
     Args:
         widths: the widths that are allowed now, and those that may be allowed later.
@@ -70,26 +72,31 @@ def choose(
 
     Example:
         >>> widths = {16: Width(9.0), 4: Width(3.0), 1: Width(0.8, wait=30)}
-        >>> choose(widths, 1.0, steps=1000, later_pause=100)
+        >>> choose(widths, 1.0, steps=1000, later_pause=150)
         Choice(machines=<Machines.ALL: 1>, bits=4)
         >>> choose(widths, 1.0, steps=1000, later_pause=40)
         Choice(machines=<Machines.ALL_AFTER_REHEARSAL: 3>, bits=1)
-        >>> choose(widths, 1.0, steps=200, later_pause=40)
+        >>> choose(widths, 1.0, steps=100, later_pause=40)
         Choice(machines=<Machines.FEWER: 2>, bits=4)
     """
     # A stage begins whenever the guard allows further widths, and uses the best width so far.
     starts = sorted({0, *(width.wait for width in widths.values() if width.wait < steps)})
     stage_bits = [_widest_fast(widths, start) for start in starts]
-    stage_seconds = [
-        (end - start) * widths[bits].seconds
-        for start, end, bits in zip(starts, [*starts[1:], steps], stage_bits, strict=True)
+    stage_seconds = [widths[bits].seconds for bits in stage_bits]
+    # If the guard allows nothing more, the run keeps the better of its present options.
+    otherwise = min(stage_seconds[0], fewer_seconds)
+    stage_seconds[1:] = [CHANCE * each + (1 - CHANCE) * otherwise for each in stage_seconds[1:]]
+    ends = [*starts[1:], steps]
+    stage_totals = [
+        (end - start) * seconds
+        for start, end, seconds in zip(starts, ends, stage_seconds, strict=True)
     ]
     totals = {
-        Choice(Machines.ALL, stage_bits[0]): pause + sum(stage_seconds),
+        Choice(Machines.ALL, stage_bits[0]): pause + sum(stage_totals),
         Choice(Machines.FEWER, stage_bits[0]): steps * fewer_seconds,
     }
     for stage in range(1, len(starts)):
-        total = starts[stage] * fewer_seconds + later_pause + sum(stage_seconds[stage:])
+        total = starts[stage] * fewer_seconds + CHANCE * later_pause + sum(stage_totals[stage:])
         totals.setdefault(Choice(Machines.ALL_AFTER_REHEARSAL, stage_bits[stage]), total)
     return min(totals, key=totals.__getitem__)
 

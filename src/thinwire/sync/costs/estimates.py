@@ -31,8 +31,8 @@ HOST_SECONDS_PER_BYTE = 5e-10
 """What a byte of a gradient costs the host to copy and encrypt, even if its transfer is hidden."""
 STATE_BYTES = 12
 """The bytes per parameter that a newcomer receives: the weights, and Adam's state."""
-MIN_GAIN = 1.15
-"""Local steps are suggested only if they would be this much faster."""
+MIN_GAIN = 1.3
+"""Local steps are suggested only if they promise this gain. Real runs fall short of the promise."""
 LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
 """The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
