@@ -7,7 +7,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
 
-demo: .venv/demo ## a plain script alone, and on two machines with thinwire and with DDP; LINK=1gbit for another link than 100 Mbit/s
+demo: .venv/demo ## a plain script alone, and on two machines with thinwire, DDP and both papers; LINK=1gbit for another link than 100 Mbit/s
 	@$(BIN)/thinwire demo-lan $(if $(filter command line,$(origin LINK)),--link $(LINK))
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
@@ -127,6 +127,7 @@ endef
 .venv/demo: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(install)
+	$(BIN)/thinwire doctor --warm
 
 .venv/ready: EXTRAS := dev
 .venv/ready: pyproject.toml constraints.txt

@@ -12,7 +12,7 @@ from bench import optimizers, overhead, stored, stored_tables
 from bench.gradients import gradients_page, harm_page
 from bench.headline import headline_page, synchronous_page
 from bench.lan import gpu_jobs_page, lan_page
-from bench.papers import papers_page
+from bench.papers import hosts, papers_page
 from bench.peers import peers_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
@@ -23,6 +23,7 @@ OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "gpu_jobs": gpu_jobs_page.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
+    "hosts": hosts.page,
     "suite": suite_page.page,
     "budgets": budgets_page.page,
     "jobs": jobs_page.page,
@@ -58,6 +59,7 @@ def main() -> None:
     lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
     gradients_page.draw(stored.rows_of("gradients"), stored.FOLDER / "gradients.png")
     harm_page.draw(stored.rows_of("harm"), stored.FOLDER / "harm.png")
+    hosts.draw(stored.rows_of("hosts"), stored.FOLDER / "hosts.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 

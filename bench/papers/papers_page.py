@@ -121,7 +121,8 @@ and `tw.LocalSGD` on a process group | join mode |
 | `qsparse_async` | yes | no |
 | `qprsgd_ring`, `qprsgd_gossip` | yes | no |
 
-In join mode each machine reads all updates from one store, so there is no master and no ring."""
+In join mode each machine reads all updates from one store, so there is no master and no ring.
+With `--hosts`, [one command](hosts.md) starts DDP mode on all machines."""
 SECOND_HAND = """\
 **We know the papers' figures only from their abstracts and from public accounts of them.** Our
 knowledge of Qsparse's settings also comes from its authors' code. "Not quite" means that we reach

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from thinwire.errors import ConfigError
 
@@ -31,16 +31,22 @@ ON_CONNECT: list[Callable[[], None]] = []
 """Callbacks of `thinwire run`, called when a script calls `connect` and so needs no patches."""
 
 
+JobKind = Literal["rounds", "hook"]
+"""What exchanges the updates of a torch.distributed job: local steps, or the script's DDP hook."""
+
+
 class StartedMachines(NamedTuple):
     """The machines of a run with `--hosts`.
 
     Args:
         names: the host name of each machine, by its number. The user's own machine is the first.
         own: the number of this process's machine.
+        job: the kind of job that their ranks form; None in join mode.
     """
 
     names: Sequence[str]
     own: int
+    job: JobKind | None = None
 
     def variables(self) -> dict[str, str]:
         """Returns the environment variables from which `started_machines` reads this value."""
@@ -51,6 +57,12 @@ def started_machines() -> StartedMachines | None:
     """Returns the machines of this process's run; None unless `--hosts` has started them."""
     text = os.environ.get(HOSTS)
     return StartedMachines(*json.loads(text)) if text else None
+
+
+def job_of_hosts() -> JobKind | None:
+    """Returns the kind of job that this process belongs to, if `--hosts` has started one."""
+    machines = started_machines()
+    return None if machines is None else machines.job
 
 
 def command_options() -> dict[str, Any]:

@@ -22,7 +22,7 @@ from thinwire.cli import doctor, plan, report
 from thinwire.cli.bucket import bucket_status
 from thinwire.cli.demos import demo
 from thinwire.cli.export import export
-from thinwire.cli.hosts.ssh import AGENT, HOST_TRIAL
+from thinwire.cli.hosts.ssh import AGENT, HOST_RANKS, HOST_TRIAL
 from thinwire.cli.invite import invite
 from thinwire.cli.key import key
 from thinwire.cli.research import simulate, topology, train
@@ -72,6 +72,7 @@ def _whole_app() -> typer.Typer:
     from thinwire.cli import hub
     from thinwire.cli.demos.demo.script import demo_lan
     from thinwire.cli.hosts.agent import host_agent
+    from thinwire.cli.job.ranks import host_ranks
     from thinwire.cli.plan.trial import host_trial
 
     app = _app_with_run()
@@ -86,6 +87,7 @@ def _whole_app() -> typer.Typer:
     app.command()(stop)
     app.command()(export)
     app.command(AGENT, hidden=True)(host_agent)
+    app.command(HOST_RANKS, hidden=True)(host_ranks)
     app.command(HOST_TRIAL, hidden=True)(host_trial)
 
     app.command(rich_help_panel=HUB)(hub.hub)
@@ -161,7 +163,7 @@ def _usage_error(error: Exception, message: str) -> str:
         message = f"{message.rstrip('.')}, not {errors()[0]['input']!r}"
     if message.startswith("No such command"):
         group = context.command if context is not None else typer.main.get_command(_whole_app())
-        names = sorted(getattr(group, "commands", {}).keys() - {AGENT, HOST_TRIAL})
+        names = sorted(getattr(group, "commands", {}).keys() - {AGENT, HOST_RANKS, HOST_TRIAL})
         message = f"{message.partition('.')[0]}; choose from {', '.join(names)}"
     return f"{message.rstrip('.')}; see `{path} --help`"
 

@@ -71,13 +71,17 @@ class Machine:
         return Target(self.address, self.port, self.key)
 
 
-def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]:
+def examined_lines(
+    gather: AllGather, number: int, first: str, name: str = "", measures: bool = True
+) -> dict[str, Any]:
     """Returns how machines reach each other; all must call it, and all get the same answer.
 
     Args:
         gather: exchanges small values between the machines.
         number: of this machine, from 0.
         first: the address or name of machine 0.
+        name: what messages call this machine; by default its host name.
+        measures: whether the speed of the lines is measured, too.
 
     Returns:
         "ok"; "machines"; "problem", a sentence or None; "unresolved", the machines on which the
@@ -89,7 +93,7 @@ def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]
     # A name such as --master-addr boxa often means 127.0.1.1 on that machine itself.
     address, problem = own_address(first if number else theirs[1])
     with Listener(address) as listener:
-        own = _introduced(listener.target, problem)
+        own = _introduced(name or socket.gethostname(), listener.target, problem)
         machines = [Machine(**each) for each in gather("machine", asdict(own))]
         knows = gather("name", not number or machines[0].address in resolved_soon(machines[0].name))
         problem = (
@@ -98,7 +102,9 @@ def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]
             or unreached(machines, gather("reached", _to_each(failure_to_reach, machines, number)))
             or too_large(machines, gather("packets", _to_each(_packets, machines, number)))
         )
-        lines, problem = ([], problem) if problem else _measured(gather, number, machines)
+        lines: list[dict[str, Any]] = []
+        if measures and not problem:
+            lines, problem = _measured(gather, number, machines)
         gather("done", None)  # Until then others may still call this machine.
     shown = ("name", "address", "interface", "gloo", "shadowed_by", "nccl")
     return {
@@ -110,11 +116,11 @@ def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]
     }
 
 
-def _introduced(at: Target, problem: str | None) -> Machine:
+def _introduced(name: str, at: Target, problem: str | None) -> Machine:
     interface, nccl = interface_of(at.address), os.environ.get("NCCL_SOCKET_IFNAME")
     first = interfaces()[interface][0] if interface else at.address
     return Machine(
-        socket.gethostname(), at.address, interface, default_address(), at.port, at.key,
+        name, at.address, interface, default_address(), at.port, at.key,
         __version__, COMPATIBILITY, problem,
         shadowed_by=None if first == at.address else first,
         nccl=nccl if nccl and interface and not nccl_takes(nccl, [interface]) else None,

@@ -13,6 +13,7 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -27,12 +28,12 @@ from thinwire.base.platforms import native, signals_named
 from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
+from thinwire.cli.environment import variables_for
 from thinwire.cli.hosts.ssh import HostOptions
 from thinwire.cli.invitation import Invitation, take_from_environment
 from thinwire.cli.invite import key_of_listener
 from thinwire.cli.join.child import cannot_run
 from thinwire.errors import ConfigError
-from thinwire.script import prefix
 from thinwire.transport.listener.address import Address
 
 if TYPE_CHECKING:
@@ -293,6 +294,10 @@ def run(
 
       thinwire run torchrun --nnodes 2 ... train.py
 
+    With --hosts and one of the papers' methods, thinwire starts that job itself:
+
+      thinwire run --hosts pc2,pc3 --preset qprsgd_ring python train_ddp.py
+
     The output and the exit code are your command's. In join mode, the exit code
     is 0 only if the run has finished, or after `thinwire stop`.
     """
@@ -317,8 +322,13 @@ def run(
     )
     if dry_run:
         _list_workspace(host_options, command)
-        return
     if host_options.names:
+        of_join_mode = {
+            "--join": join, "--fresh": fresh, "--sync": sync, "--batch": batch,
+            "--own-data": own_data, "--speed": speed, "--min-bits": min_bits,
+            "--peer-port": peer_port, "--no-peer-port": no_peer_port,
+        }  # fmt: skip
+        _run_if_job(command, host_options, listen, options, restart, of_join_mode)
         listen = listen or USUAL_PORT
         machines = 1 + len(host_options.names)
     invitation = take_from_environment()
@@ -413,7 +423,7 @@ def _join(
     from thinwire.cli.join.machine import run_machine
 
     def variables(join: dict[str, Any]) -> dict[str, str]:
-        return _variables(options | {"join": join})
+        return variables_for(options | {"join": join})
 
     key = Path(options["key"]) if options["key"] else None
     with ExitStack() as stack:
@@ -448,13 +458,47 @@ def _parse_hosts(
     return HostOptions.parse(hosts, send, env)
 
 
-def _list_workspace(options: HostOptions, command: list[str]) -> None:
-    """Prints what the hosts would get, and contacts none of them."""
+def _run_if_job(
+    command: list[str],
+    hosts: HostOptions,
+    listen: str | None,
+    options: dict[str, Any],
+    restarts: bool,
+    of_join_mode: Mapping[str, object],
+) -> None:
+    """Runs a command that needs one process group on all hosts, and exits; returns for others.
+
+    `of_join_mode` has the value of each option that only join mode has.
+    """
+    from thinwire.cli.job.script import job_kind
+
+    given = [name for name, value in of_join_mode.items() if value]
+    preset = options["preset"]
+    if (kind := job_kind(command, preset, wants_join_mode=bool(given))) is None:
+        return
+    from thinwire.cli.job.launcher import Job, run_job
+
+    if preset or options["arguments"] or options["settings"]:
+        _check_settings(options)
+    if given:
+        raise ConfigError(
+            f"--preset {preset} runs as one DDP job, which has no {given[0]}; leave it out"
+        )
+    native.require_posix("DDP mode", "leave out --preset")
+    address = Address("0.0.0.0", 0)
+    if listen is not None:
+        address = Address.of(f"0.0.0.0:{listen}" if listen.isdecimal() else listen)
+    native.exit_like(run_job(Job(kind, command, hosts, address, options, restarts)))
+
+
+def _list_workspace(options: HostOptions, command: list[str]) -> NoReturn:
+    """Prints what the hosts would get, and exits without contacting them."""
     from thinwire.cli.hosts.workspace import Workspace
 
     if not options.names:
         raise ConfigError("--dry-run lists what the machines of --hosts would get; add that option")
     typer.echo("\n".join(Workspace(command, options.included, options.variables).lines()))
+    raise typer.Exit
 
 
 def _peer_port(address: str | None, is_forbidden: bool) -> bool | str:
@@ -587,21 +631,12 @@ def _check_settings(options: dict[str, Any]) -> None:
         )
 
 
-def _variables(options: dict[str, Any]) -> dict[str, str]:
-    """Returns the environment variables that bring thinwire and its options into a command."""
-    startup, encoded = Path(prefix.__file__).with_name("startup"), json.dumps(options)
-    # Some launchers pass on PYTHONPATH alone, so it carries the options, too; see sitecustomize.py.
-    startup_paths = str(startup), str(startup / encoded.encode().hex())
-    path = os.pathsep.join(filter(None, [*startup_paths, os.environ.get("PYTHONPATH")]))
-    return {VARIABLE: encoded, "PYTHONPATH": path}
-
-
 def _start(command: list[str], options: dict[str, Any]) -> NoReturn:
     """Replaces this process with the command."""
     # Python ignores these signals, and the command would inherit that.
     for number in signals_named("SIGPIPE", "SIGXFSZ"):
         signal.signal(number, signal.SIG_DFL)
     try:
-        os.execvpe(command[0], command, {**os.environ, **_variables(options)})
+        os.execvpe(command[0], command, {**os.environ, **variables_for(options)})
     except OSError as error:
         raise cannot_run(command, error.strerror) from None

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from thinwire.base.command import ON_ROUNDS, command_options, starting_loader_worker
+from thinwire.base.command import ON_ROUNDS, command_options, job_of_hosts, starting_loader_worker
 from thinwire.script.ddp_mode import takeover
 
 
@@ -21,6 +21,8 @@ def in_torch(module: Any) -> None:
     from thinwire.base.private_apis.torch import around_new_workers
     from thinwire.script.libraries import torch
 
+    if job_of_hosts() == "hook":  # The script keeps DDP, and compresses its gradients itself.
+        return
     ON_ROUNDS.append(_rounds_begin)
     watch_data()
     torch.keep_loaded_states()
@@ -90,14 +92,18 @@ def in_transformers(module: Any) -> None:
     """Adds thinwire's callback to each Hugging Face `Trainer`."""
     from thinwire.script.libraries import transformers
 
-    transformers.install(module)
+    if job_of_hosts() != "hook":
+        transformers.install(module)
 
 
 def in_lightning(module: Any) -> None:
     """Adds thinwire's strategy or callback to each Lightning `Trainer`."""
     from thinwire.script.libraries import lightning
 
-    lightning.install(module)
+    if job_of_hosts():
+        lightning.span_machines(module)
+    if job_of_hosts() != "hook":
+        lightning.install(module)
 
 
 def in_deepspeed(module: Any) -> None:

@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from tests.cli.hosts.lan import HOSTS, SSHD, Lan
+from bench.netlab.ssh_lan import HOSTS, SSHD, Lan, ended
 from tests.cli.test_run_join import line_with
 from tests.helpers.waiting import until
 from tests.integration.netlab.netlab_hosts import CAN_MAKE_NAMESPACES
@@ -58,12 +58,6 @@ def lan(tmp_path):
         (lan.project / "train.py").write_text(TRAIN.replace("HELD", repr(str(tmp_path / "held"))))
         (lan.project / "settings.py").write_text("RATE = 0.01\nSTEPS = 200\n")
         yield lan
-
-
-def ended(started, code=0) -> str:
-    output = started.communicate(timeout=100)[0]
-    assert started.returncode == code, output
-    return output
 
 
 def assert_model_of_one_machine(lan, hosts=HOSTS) -> None:

@@ -201,6 +201,12 @@ PATCHES = {
             "sync.common.held_output:_patch sync.common.held_output:_mark_printed_lines",
         ),
         Patch(
+            "in a job of `--hosts`: `num_nodes`, `devices` and the automatic strategy of "
+            "Lightning's `Trainer`",
+            "use all ranks of the job",
+            "script.libraries.lightning:span_machines",
+        ),
+        Patch(
             "on a machine of `--hosts`, and in `thinwire plan`: `wandb.init`, MLflow's choice of a "
             "server, the uploads of `huggingface_hub`, and `push_to_hub` of transformers",
             "leave reports and uploads to the user's own machine",

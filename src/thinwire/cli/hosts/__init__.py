@@ -12,6 +12,6 @@ their messages, the files, and the output of the host's command.
     files.py       lists the files to send, for which it asks git.py
     variables.py   chooses the variables, and silences a host's trackers
     messages.py    what the two sides say to each other
-    agent.py       runs on the host
+    agent.py       runs on the host, and answers the questions of checks.py for a job
     mirror.py      the host's copy of the working folder
 """

@@ -16,21 +16,26 @@ import tarfile
 import tempfile
 import threading
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import psutil
 
 from thinwire.base.files import NoLocks, lock
 from thinwire.base.platforms import native
 from thinwire.base.platforms.overlay import can_cover, covered_command
+from thinwire.cli.hosts.checks import count_gpus, failures_to_reach
 from thinwire.cli.hosts.messages import (
     Contents,
     Echo,
     Environment,
+    Examine,
     Failure,
+    Gathered,
     Greeting,
     Inventory,
+    Reach,
     Ready,
     Start,
     Stop,
@@ -42,6 +47,8 @@ from thinwire.cli.hosts.messages import (
 from thinwire.cli.hosts.mirror import Mirror
 from thinwire.cli.hosts.paths import outermost
 from thinwire.cli.hosts.variables import without_trackers
+from thinwire.cli.line import examined_lines
+from thinwire.errors import ConfigError
 from thinwire.version import __version__
 
 KILL_TIMEOUT = 30.0
@@ -78,7 +85,7 @@ def host_agent() -> int:
             overlays = outermost(folder.resolve() for folder in covered)
             command = covered_command([str(program), *start.arguments], overlays, scratch)
             return _run(command, _variables(Environment(*start.environment), scratch), requests)
-    except (OSError, tarfile.TarError) as error:
+    except (OSError, tarfile.TarError, ConfigError) as error:
         with suppress(OSError):
             write_message(answers, Failure(str(error)))
         return 1
@@ -124,8 +131,21 @@ def _prepare(mirror: Mirror, requests: IO[bytes], answers: IO[bytes]) -> Start |
         elif isinstance(request, Echo):
             requests.read(request.size)
             write_message(answers, Echo(request.answer_size), os.urandom(request.answer_size))
+        elif isinstance(request, Reach):
+            write_message(answers, Gathered([count_gpus(), failures_to_reach(request.targets)]))
+        elif isinstance(request, Examine):
+            gather = partial(_gather, requests, answers)
+            examined_lines(gather, request.number, request.first, request.name, measures=False)
         else:
             return request if isinstance(request, Start) else None
+
+
+def _gather(requests: IO[bytes], answers: IO[bytes], _: str, value: Any) -> list[Any]:
+    """Sends this host's value, and returns those of all machines."""
+    write_message(answers, Gathered([value]))
+    if not isinstance(gathered := read_message(requests), Gathered):
+        raise ConnectionError("the connection has ended")
+    return [*gathered.values]
 
 
 def _variables(environment: Environment, scratch: Path) -> dict[str, str]:

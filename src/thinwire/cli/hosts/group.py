@@ -153,13 +153,7 @@ class Hosts:
             while reconnects and code in (SSH_FAILED, 128 + 15, 128 + 9):  # SIGTERM, SIGKILL.
                 if self._is_stopping.wait(RECONNECT_INTERVAL):
                     break
-                try:
-                    remote.connect()
-                except ConfigError as error:
-                    reason = str(error).removeprefix(f"{remote.name.login}: ")
-                    remote.show_problem(f"cannot connect again yet: {reason}")
-                    continue
-                if not self._is_stopping.is_set():
+                if remote.connect_again() and not self._is_stopping.is_set():
                     remote.show("connected again")
                     code = remote.run(start, log)
         return code

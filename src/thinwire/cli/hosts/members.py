@@ -117,7 +117,7 @@ class HostMembers:
         if len(without_steps) < len(hosts.remotes):
             return ""
         first = without_steps[0]
-        cause = first.last_problem.removeprefix("thinwire: ") or "its script has ended"
+        cause = first.first_error.removeprefix("thinwire: ") if codes[0] else "its script has ended"
         text = f"no host has reached its first step, so the run stops. {first.name.login}: {cause}"
         return hosts.workspace.with_advice(text)
 

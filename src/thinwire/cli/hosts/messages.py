@@ -7,6 +7,7 @@
     here     `Transfer`, followed by a tar archive
     agent    `Ready`
     here     any number of `Echo`, each followed by bytes, and answered by an `Echo` and bytes
+    here     for a job, `Reach` and then `Examine`, each followed by `Gathered` in turns
     here     `Start`
     here     `Stop`, or the end of the input
 
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
 MARK = b"thinwire-host: "
 """Begins each message, since a host's shell may print other lines when the user logs in."""
@@ -110,6 +111,26 @@ class Echo(NamedTuple):
     answer_size: int = 0
 
 
+class Reach(NamedTuple):
+    """Asks for the number of a host's GPUs, and for why it cannot reach each `probes.Target`."""
+
+    targets: Sequence[Sequence[Any]]
+
+
+class Examine(NamedTuple):
+    """Makes a host take part in `examined_lines`, with these arguments."""
+
+    number: int
+    name: str
+    first: str
+
+
+class Gathered(NamedTuple):
+    """Carries a host's values, or those of all machines."""
+
+    values: Sequence[Any]
+
+
 class Environment(NamedTuple):
     """The changes to a host's environment variables.
 
@@ -146,8 +167,9 @@ class Failure(NamedTuple):
 
 
 Message = (
-    LoggedIn | Greeting | Survey | Inventory | Transfer | Ready | Echo | Start | Stop | Failure
-)
+    LoggedIn | Greeting | Survey | Inventory | Transfer | Ready | Echo | Reach | Examine | Gathered
+    | Start | Stop | Failure
+)  # fmt: skip
 _KINDS = {kind.__name__: kind for kind in Message.__args__}
 
 

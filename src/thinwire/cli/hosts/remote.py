@@ -24,6 +24,7 @@ from thinwire.cli.hosts.files import LOGS
 from thinwire.cli.hosts.messages import (
     Echo,
     Failure,
+    Gathered,
     Greeting,
     Inventory,
     LoggedIn,
@@ -49,15 +50,16 @@ LOGIN_TIMEOUT = 20.0
 MAX_LINE = 1 << 16
 MAX_SHOWN = 50
 """At most this many different errors and warnings of one host are shown."""
+_ERROR = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)")
 _PROBLEM = re.compile(
-    r"thinwire: .* \[[a-z-]+\]$|(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)|.*\d: \w*Warning: "
+    rf"thinwire: .* \[[a-z-]+\]$|{_ERROR.pattern}|.*\d: \w*Warning: "
     r"|.{0,40}\b(ERROR|WARNING|CRITICAL)\b"
 )
 """Matches the lines that are shown here: thinwire's warnings, exceptions, and logged problems."""
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
-Answer = TypeVar("Answer", LoggedIn, Greeting, Inventory, Ready, Echo)
+Answer = TypeVar("Answer", LoggedIn, Greeting, Inventory, Ready, Echo, Gathered)
 
 
 class LoginRefused(ConfigError):
@@ -78,7 +80,7 @@ class RemoteHost:
     Attributes:
         inventory: what the host lacks, after `connect`.
         lacking_files: the path of each file to send, by its name in the host's copy.
-        last_problem: the last error or warning that the host's command has printed.
+        first_error: the first error that the host's command has printed, or else its last line.
         is_quiet: whether the host's errors and warnings are only written to its log.
     """
 
@@ -89,7 +91,7 @@ class RemoteHost:
         self.name = name
         self.log_file = Path(LOGS, re.sub(r"[^\w@.-]", "_", name.login) + ".log")
         self.is_quiet = False
-        self.last_problem = ""
+        self.first_error = ""
         self._workspace = workspace
         self._tunnel = tunnel
         self._ssh: subprocess.Popen[bytes] | None = None
@@ -123,12 +125,12 @@ class RemoteHost:
                 f"--hosts cannot run ssh: {error.strerror}. Install OpenSSH"
             ) from None
         self._await_login(may_ask)
-        greeting = self._answer(Greeting)
+        greeting = self.answer(Greeting)
         if greeting.version != __version__:
             raise self._other_release(f"{greeting.version} in {greeting.program}")
         with _probes(self._workspace.outer_paths) as probes:
-            self._send(self._workspace.survey(self.name.login, probes))
-            self.inventory = self._answer(Inventory)
+            self.send(self._workspace.survey(self.name.login, probes))
+            self.inventory = self.answer(Inventory)
         self._check_inventory(Path(greeting.program).parent)
         path_of = self._workspace.layout.path_of
         self.lacking_files = {
@@ -136,6 +138,16 @@ class RemoteHost:
             for name, digest in self.inventory.wanted.items()
             if not digest or digest != digest_of(path_of(name))
         }
+
+    def connect_again(self) -> bool:
+        """Tries `connect`, and returns whether it has worked. Each new reason why not is shown."""
+        try:
+            self.connect()
+        except ConfigError as error:
+            reason = str(error).removeprefix(f"{self.name.login}: ")
+            self._show_problem(f"cannot connect again yet: {reason}")
+            return False
+        return True
 
     def _await_login(self, may_ask: bool) -> None:
         """Returns when the host's shell has begun to run the agent's command."""
@@ -152,7 +164,7 @@ class RemoteHost:
             timer.start()
         start_time = time.monotonic()
         try:
-            self._answer(LoggedIn)
+            self.answer(LoggedIn)
         except ConfigError:
             if may_ask or time.monotonic() - start_time < LOGIN_TIMEOUT:
                 raise
@@ -200,7 +212,7 @@ class RemoteHost:
         assert self._ssh is not None
         assert self._ssh.stdin is not None
         equal_files = [name for name in self.inventory.wanted if name not in self.lacking_files]
-        self._send(Transfer(self._outdated_paths(), equal_files))
+        self.send(Transfer(self._outdated_paths(), equal_files))
         try:
             with tarfile.open(fileobj=self._ssh.stdin, mode="w|", dereference=True) as archive:
                 for name, path in self.lacking_files.items():
@@ -212,7 +224,7 @@ class RemoteHost:
             pass  # The agent's answer, or the end of `ssh`, says why.
         except OSError as error:
             raise self._error(f"a file cannot be sent ({error}). Add it to .gitignore") from None
-        self._answer(Ready)
+        self.answer(Ready)
 
     def _outdated_paths(self) -> list[str]:
         """Returns the host's unsent paths that this machine has removed, or has changed alone.
@@ -234,17 +246,18 @@ class RemoteHost:
         assert self._ssh.stdout is not None
         data = os.urandom(size)
         start_time = time.perf_counter()
-        self._send(Echo(size, answer_size), data)
-        self._ssh.stdout.read(self._answer(Echo).size)
+        self.send(Echo(size, answer_size), data)
+        self._ssh.stdout.read(self.answer(Echo).size)
         return time.perf_counter() - start_time
 
-    def _send(self, message: Message, data: bytes = b"") -> None:
-        # If the connection has ended, the next answer says why.
+    def send(self, message: Message, data: bytes = b"") -> None:
+        """Sends a message. If the connection has ended, the next `answer` says why."""
         with self._writing, suppress(OSError, ValueError):
             if self._ssh is not None and self._ssh.stdin is not None:
                 write_message(self._ssh.stdin, message, data)
 
-    def _answer(self, kind: type[Answer]) -> Answer:
+    def answer(self, kind: type[Answer]) -> Answer:
+        """Returns the agent's next message, which must be of this kind."""
         assert self._ssh is not None
         assert self._ssh.stdout is not None
         answer = read_message(self._ssh.stdout)
@@ -296,7 +309,7 @@ class RemoteHost:
         assert ssh is not None
         output = ssh.stdout
         assert output is not None
-        self._send(start)
+        self.send(start)
         last_line = ""
         for line in iter(lambda: output.readline(MAX_LINE), b""):
             log.write(line)
@@ -305,19 +318,22 @@ class RemoteHost:
             if (machines := started_machines()) is not None:
                 text = with_host_names(text, machines.names)
             last_line = text or last_line
+            if _ERROR.match(text):
+                self.first_error = self.first_error or text
             if _PROBLEM.match(text) and not text.endswith(_OF_WHOLE_RUN):
-                self.show_problem(text)
+                self._show_problem(text)
         code = ssh.wait()
         if code == SSH_FAILED:
             last_line = self._last_error()
             log.write(f"{last_line}\n".encode())
+        self.first_error = self.first_error or last_line
         if code and not self.is_quiet:
-            self.show_problem(last_line)
+            self._show_problem(last_line)
             event = "the connection is lost" if code == SSH_FAILED else f"exit code {code}"
             self.show(f"{event}. The host's whole output is in {self.log_file}")
         return code
 
-    def show_problem(self, text: str) -> None:
+    def _show_problem(self, text: str) -> None:
         """Prints a line about this host, unless it was printed before, or the host is quiet."""
         if (
             self.is_quiet
@@ -327,7 +343,6 @@ class RemoteHost:
         ):
             return
         self._shown_lines.add(text)
-        self.last_problem = text
         self.show(text)
         if (missing := _MISSING_FILE.search(text)) and os.path.exists(missing[1]):
             advice = self._workspace.how_to_provide(missing[1])
@@ -336,7 +351,7 @@ class RemoteHost:
     def stop(self) -> None:
         """Interrupts the host's command. A second call kills it."""
         self.is_quiet = True
-        self._send(Stop())
+        self.send(Stop())
 
     def disconnect(self) -> None:
         """Ends the connection. If the host's command still runs, the agent then ends it."""

@@ -22,6 +22,8 @@ AGENT = "host-agent"
 """The hidden subcommand that runs the agent."""
 HOST_TRIAL = "host-trial"
 """The hidden subcommand that runs a trial for `thinwire plan`, and prints its result last."""
+HOST_RANKS = "host-ranks"
+"""The hidden subcommand that runs a host's ranks of a job."""
 NOT_FOUND = "thinwire-host: not found"
 OPTIONS = (
     # `ssh` gives up on a host that is switched off, but survives a short outage.

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from thinwire.base.command import key_of_run
+from thinwire.base.command import job_of_hosts, key_of_run
 from thinwire.base.ending import has_failed
 from thinwire.base.log import show_log
 from thinwire.base.warning import log_warning
@@ -30,6 +30,10 @@ NO_DDP_WARNING = (
     "ranks (FSDP, DeepSpeed), give each machine the command that works on it alone, after "
     "`thinwire run --join FOLDER_OR_URL --machine I/N` or `--listen`. If it averages gradients "
     "itself, or its optimizer does, remove that and wrap the model in DistributedDataParallel"
+)
+NEEDS_DDP = (
+    "this method needs a DDP script. Add `torch.distributed.init_process_group()` and `model = "
+    "DistributedDataParallel(model)`, and give each rank its own batches with a DistributedSampler"
 )
 NO_RANK_WARNING = (
     "%s has ended, and none of its processes on this machine has trained with thinwire. Ranks that "
@@ -90,6 +94,8 @@ def _warn_if_no_rank_trained(file: str, pid: int) -> None:
 
 def _warn_no_ddp(dist: Any) -> None:
     show_log()
+    if job_of_hosts():  # Each machine would train a model of its own.
+        sys.exit(f"thinwire: {NEEDS_DDP}")
     if not dist.is_initialized() or dist.get_world_size() == 1:
         log_warning("plain-ddp", NO_PROCESS_GROUP_WARNING)
     elif dist.get_rank() == 0:

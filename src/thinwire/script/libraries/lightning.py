@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 from functools import cache, partial, wraps
 from importlib import import_module
@@ -37,6 +38,18 @@ def install(module: Any) -> None:
         # This cannot wait for a `Trainer`: the processes that "ddp_spawn" starts construct none.
         _patch_loops(*loops_of(import_module(module.Trainer.__module__)))
         _patch_metrics(module.Trainer)
+
+
+def span_machines(module: Any) -> None:
+    """Makes each `Trainer` use all ranks of a job, which its script cannot know of."""
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    machines = int(os.environ.get("WORLD_SIZE", "1")) // ranks
+
+    @patch(module.Trainer, "__init__")
+    def init(original: Call, trainer: Any, /, **kwargs: Any) -> None:
+        if kwargs.get("strategy", "auto") == "auto":
+            kwargs["strategy"] = "ddp"
+        original(trainer, **{**kwargs, "num_nodes": machines, "devices": ranks})
 
 
 @cache

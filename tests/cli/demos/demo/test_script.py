@@ -29,9 +29,11 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsy
     script.demo_lan(epochs=2, link="1gbit")
     out = capsys.readouterr().out
     print(out)
-    rows = re.findall(r"^(?:one|two).{12} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", out, re.MULTILINE)
-    alone, joined, ddp = ([float(each or 0) for each in row] for row in rows)
-    for seconds, speed_up, _, _ in (alone, joined, ddp):
+    rows = re.findall(r"^(?:one|two).{21} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", out, re.MULTILINE)
+    alone, joined, ddp, qsparse, qprsgd, free = ([float(n or 0) for n in row] for row in rows)
+    assert free[2:] == ddp[2:]
+    assert qsparse[3] < qprsgd[3] < ddp[3] / 10
+    for seconds, speed_up, _, _ in (alone, joined, ddp, qsparse, qprsgd, free):
         assert speed_up == pytest.approx(alone[0] / seconds, abs=0.01)
     assert joined[2] == pytest.approx(alone[2], rel=0.05)
     assert ddp[2] == pytest.approx(alone[2], rel=0.01)
@@ -69,7 +71,7 @@ def test_without_a_script_or_its_figures_nothing_is_compared() -> None:
     with pytest.raises(ThinwireError, match=r"there is no file none\.py"):
         script.compare(["none.py"])
     with pytest.raises(ThinwireError, match="has printed no accuracy and time"):
-        script.summary("test accuracy 50.0%", "test accuracy 50.0%", "", 1e8, 0.0)
+        script.summary("test accuracy 50.0%", {}, 1e8, 0.0)
 
 
 @pytest.mark.network

@@ -6,6 +6,7 @@ rate would have delivered it. No relay takes CPU time from either method, and no
 
 from __future__ import annotations
 
+import math
 import time
 
 from thinwire.base.link import Link, Port
@@ -18,7 +19,7 @@ class PacedLink:
     """One direction of a link that carries so many bits per second, headers included."""
 
     def __init__(self, bandwidth: float) -> None:
-        self._link = Link(bandwidth, LATENCY)
+        self._link = Link(None if math.isinf(bandwidth) else bandwidth, LATENCY)
         self._port = Port()
 
     def arrival(self, departure: float, nbytes: int) -> float:

@@ -1,8 +1,9 @@
-"""`thinwire demo-lan`: runs a script alone, then on two machines with thinwire and with DDP."""
+"""`thinwire demo-lan`: runs a script alone, then on two machines with each method."""
 
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import shlex
 import socket
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
@@ -35,18 +36,38 @@ UNDER_DDP = "thinwire.cli.demos.demo.under_ddp"
 GRACE = 10.0
 """Seconds that a machine gets to end its script."""
 RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
-SENT = r"(?:synchronous steps:|DDP has) sent ([\d.]+ \w+)"
+SENT = r"(?:synchronous steps:|the rank has) sent ([\d.]+ \w+)"
 NOT_SHOWN = re.compile(
-    rf"thinwire: (this is machine|to add a machine) |on Windows, in |.*{VARIABLE}=|DDP has sent "
+    rf"thinwire: (this is machine|to add a machine) |on Windows, in |.*{VARIABLE}="
+    r"|the rank has sent "
 )
 """Output lines to hide. The demo starts both machines itself, so nobody needs an invitation."""
 MAKES_OPTIMIZER = "\noptimizer = "
 """DDP wraps the script's `model`, and halves its `loader`, before this line."""
-HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
+HEAD = f"{'':24}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
 NOTES = """\
 Each machine is a process with one thread, so two cores must be free. The link is emulated in the
-same way for both methods, at {rate}. Times include the first step.
-Rounded gradients leave thinwire's weights {distance:.1%} away from one machine's."""
+same way for all methods, at {rate}. Times include the first step. The last row is DDP without
+that link, and shows what two processes can gain on this computer.
+Rounded gradients leave thinwire's weights {distance:.1%} away from one machine's. The papers'
+methods take local steps, which give another model."""
+
+
+class RankRun(NamedTuple):
+    """A run of two ranks: its row in the table, its title, and the METHOD of under_ddp.py."""
+
+    row: str
+    title: str
+    method: str
+    has_link: bool = True
+
+
+RANK_RUNS = (
+    RankRun("two, DDP", "with DistributedDataParallel", "ddp"),
+    RankRun("two, Qsparse-local-SGD", "with --preset qsparse_local_sgd", "qsparse_local_sgd"),
+    RankRun("two, QPRSGD", "with --preset qprsgd_ring", "qprsgd_ring"),
+    RankRun("two, with a free link", "with DDP over a link that costs no time", "ddp", False),
+)
 
 
 class Result(NamedTuple):
@@ -65,7 +86,7 @@ class Result(NamedTuple):
     def row(self, name: str, alone: Result, sent: str = "") -> str:
         """Formats this result as a table row under `HEAD`, with its speedup over `alone`."""
         time = f"{self.seconds:6.1f} s{alone.seconds / self.seconds:9.2f}x"
-        return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{sent:>13}".rstrip()
+        return f"{name:24}{time}{self.accuracy:>11}{self.loss:>12}{sent:>13}".rstrip()
 
 
 def demo_lan(
@@ -74,8 +95,9 @@ def demo_lan(
         str, typer.Option(metavar="RATE", help="The speed of the link, such as 1gbit.")
     ] = DEFAULT_LINK,
 ) -> None:
-    """Train a small script alone, then on two emulated machines with thinwire and with DDP.
+    """Train a small script alone, then on two emulated machines with each method.
 
+    The methods are thinwire's default, DDP, Qsparse-local-SGD and QPRSGD.
     The machines are processes on this computer, with an emulated link
     between them. The demo needs two free cores, and no network.
     """
@@ -92,7 +114,7 @@ def demo_lan(
 
 
 def compare(script: Sequence[str], bandwidth: float = units.rate(DEFAULT_LINK)) -> None:
-    """Runs a script alone, in join mode and under DDP, and prints time, scores and bytes sent.
+    """Runs a script alone, in join mode and as two ranks, and prints times, scores and bytes.
 
     Args:
         script: the script's path and arguments. It must accept `--save FILE`, and print "test
@@ -110,11 +132,14 @@ def compare(script: Sequence[str], bandwidth: float = units.rate(DEFAULT_LINK)) 
         saving = [[*script, "--save", str(file)] for file in files]
         alone = _run(f"1. On one machine: {command}", saving[0])
         joined = _run_joined(command, saving[1], saving[2], Path(folder, "run"), bandwidth)
-        shared = [str(Path(folder, "store")), str(bandwidth), *script]
-        ranks = [["-m", UNDER_DDP, rank, *shared] for rank in "01"]
-        ddp = _run("3. On the same two machines, with DistributedDataParallel", ranks[0], ranks[1])
+        outputs = {"two, thinwire": joined}
+        for number, run in enumerate(RANK_RUNS, 3):
+            rate = bandwidth if run.has_link else math.inf
+            shared = [str(Path(folder, f"store-{number}")), str(rate), run.method, *script]
+            first, second = (["-m", UNDER_DDP, rank, *shared] for rank in "01")
+            outputs[run.row] = _run(f"{number}. On the same machines, {run.title}", first, second)
         one, two = map(_weights_in, files[:2])
-    print(summary(alone, joined, ddp, bandwidth, float((two - one).norm() / one.norm())))
+    print(summary(alone, outputs, bandwidth, float((two - one).norm() / one.norm())))
 
 
 def _run_joined(
@@ -141,19 +166,18 @@ def _weights_in(file: Path) -> Tensor:
     return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
 
 
-def summary(alone: str, joined: str, ddp: str, bandwidth: float, distance: float) -> str:
-    """Returns the table that compares the three runs, followed by its notes.
+def summary(alone: str, outputs: Mapping[str, str], bandwidth: float, distance: float) -> str:
+    """Returns the table that compares the runs, followed by its notes.
 
     Args:
         alone: the output of the single-machine run.
-        joined: the output of the first machine of the thinwire run.
-        ddp: the output of the first rank of the DDP run.
+        outputs: the output of the first machine of each other run, by the name of its row.
         bandwidth: the link's speed in bits per second.
         distance: the relative distance between thinwire's weights and one machine's.
     """
     one = Result.of(alone)
     rows = [one.row("one machine", one)]
-    for name, printed in (("two, thinwire", joined), ("two, DDP", ddp)):
+    for name, printed in outputs.items():
         sent = _found(SENT, printed, "count of its bytes")[1]
         rows.append(Result.of(printed).row(name, one, sent))
     notes = NOTES.format(rate=units.format_rate(bandwidth), distance=distance)

@@ -1,15 +1,15 @@
 """A desk and two hosts with a real sshd, each in a network namespace and with its own home."""
 
+import json
 import os
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
-
-from tests.helpers.waiting import until
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 ADDRESSES = {"desk": "10.77.0.1", "pc2": "10.77.0.2", "pc3": "10.77.0.3"}
@@ -104,7 +104,30 @@ class Lan(ExitStack):
         config.write_text(SERVER.format(folder=self.folder, name=name))
         inside = ["ip", "netns", "exec", self.spaces[name]]
         subprocess.run([*inside, SSHD, "-f", config], check=True)
-        until(lambda: b":22 " in subprocess.check_output([*inside, "ss", "-ltn"]))
+        for _ in range(600):
+            if b":22 " in subprocess.check_output([*inside, "ss", "-ltn"]):
+                return
+            time.sleep(0.05)
+        raise TimeoutError(f"the sshd of {name} has not started")
+
+    def limit(self, megabits: float) -> None:
+        """Limits what each machine sends, and what each host receives."""
+        ends = [(space, "eth0") for space in self.spaces.values()]
+        ends += [(self.spaces["desk"], f"veth-{name}") for name in HOSTS]
+        for space, device in ends:
+            ip("-n", space, "link", "set", device, "gso_max_segs", "1")
+            bucket = ["tbf", "rate", f"{megabits}mbit", "burst", "8kb", "latency", "200ms"]
+            subprocess.run(
+                ["tc", "-n", space, "qdisc", "add", "dev", device, "root", *bucket], check=True
+            )
+
+    def bytes_sent(self) -> int:
+        """Returns the bytes that all machines have sent."""
+        total = 0
+        for space in self.spaces.values():
+            words = ["ip", "-n", space, "-json", "-stats", "link", "show", "eth0"]
+            total += json.loads(subprocess.check_output(words))[0]["stats64"]["tx"]["bytes"]
+        return total
 
     def switch_off(self, name: str) -> None:
         for process in self.processes(name):
@@ -131,13 +154,13 @@ class Lan(ExitStack):
         (copy,) = (self.folder / name / "thinwire-hosts").glob("project-????????")
         return copy
 
-    def start(self, *words: str, **variables: str) -> subprocess.Popen[str]:
-        """Starts a command at the desk, in a process group of its own."""
+    def start(self, *words: str, on: str = "desk", **variables: str) -> subprocess.Popen[str]:
+        """Starts a command in the desk's folder, in a process group of its own."""
         path = f"{self.folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         own = {"PATH": path, "HOME": str(self.project.parent), "OMP_NUM_THREADS": "1"}
         inherited = {name: v for name, v in os.environ.items() if name != "XDG_CACHE_HOME"}
         return subprocess.Popen(
-            ["ip", "netns", "exec", self.spaces["desk"], *words],
+            ["ip", "netns", "exec", self.spaces[on], *words],
             cwd=self.project,
             env={**inherited, **own, **variables},
             stdin=subprocess.DEVNULL,
@@ -146,3 +169,10 @@ class Lan(ExitStack):
             text=True,
             start_new_session=True,
         )
+
+
+def ended(started: subprocess.Popen[str], code: int = 0) -> str:
+    """Returns the output of a command, which must end with this exit code."""
+    output = started.communicate(timeout=200)[0]
+    assert started.returncode == code, output
+    return output
