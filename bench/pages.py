@@ -58,7 +58,6 @@ def main() -> None:
     synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
     lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
     gradients_page.draw(stored.rows_of("gradients"), stored.FOLDER / "gradients.png")
-    harm_page.draw(stored.rows_of("harm"), stored.FOLDER / "harm.png")
     hosts.draw(stored.rows_of("hosts"), stored.FOLDER / "hosts.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 

@@ -144,7 +144,7 @@ def run(
         typer.Option(
             metavar="gradients|updates",
             help="Exchange gradients in every step (synchronous steps), or updates every few "
-            "steps (local steps). By default, the run chooses by the link and the job.",
+            "steps (local steps), which give a different model. The default is gradients.",
             rich_help_panel=TRAINING,
         ),
     ] = None,
