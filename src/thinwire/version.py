@@ -21,7 +21,7 @@ Raise it in the first commit after a release's tag, so that later commits sort a
 tests/test_version.py fails until you do.
 """
 
-COMPATIBILITY = 3
+COMPATIBILITY = 2
 """The generation of frames and arithmetic, in which two commits of one release may differ.
 
 Raise it when a change would let their replicas drift apart: other frames, other arithmetic, another
