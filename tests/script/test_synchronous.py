@@ -364,6 +364,32 @@ def test_a_later_machine_cannot_turn_a_run_to_local_steps(run) -> None:
     assert run.distance(0) == 0
 
 
+NEEDS_THREE_BITS = """
+from thinwire.sync.costs import admission
+from thinwire.sync.costs.choice import Choice, Machines
+
+def choose_for(newcomer, waits, can_rehearse):
+    assert can_rehearse
+    return Choice(Machines.ALL_AFTER_REHEARSAL if waits[3] else Machines.ALL, 3)
+admission.choose_for = choose_for
+"""
+
+
+def test_a_machine_joins_once_the_first_has_rehearsed_its_width(run) -> None:
+    run.steps = 250
+    Path("train.py").write_text(NEEDS_THREE_BITS + SCRIPT.read_text())
+    Path("held").touch()
+    first = run.listen("--log run.jsonl")
+    line_with("computed 24", first.stdout)
+    second = run.join()
+    line_with("rehearsing compression on this machine", first.stderr)
+    assert "tolerates 4" not in line_with("the rehearsal ends", first.stderr)
+    line_with("computed 12", first.stdout)
+    Path("held").unlink()
+    ended(first, second)
+    assert 0 < run.distance(0, 1) < 0.05
+
+
 CHOOSES_LOCAL_STEPS = """
 import os
 from thinwire.script.join_mode.stepping import run_kind

@@ -45,12 +45,10 @@ class LossFall:
 
     Attributes:
         is_over: whether the warning has been logged or ruled out.
-        is_found: whether it has been logged.
     """
 
     def __init__(self) -> None:
         self.is_over = False
-        self.is_found = False
         self._first: float | None = None
         self._sum = 0.0
         self._steps = 0
@@ -77,7 +75,6 @@ class LossFall:
             self.is_over = True
         elif DEEP_FALL * mean <= self._first:
             self.is_over = True
-            self.is_found = True
             log_warning(
                 "precise-regression",
                 "the training loss has fallen from %.3g to %.3g. If its last digits matter, as in "
