@@ -54,8 +54,8 @@ def install(awaits: int = 0, dies: int = 0) -> None:
 if __name__ == "__main__":
     install(int(os.environ.get("TEST_AWAITS", "0")), int(os.environ.get("TEST_DIES", "0")))
     if "TEST_SLOW_LINK" in os.environ:
-        leader.best_bits = lambda costs, may_be_local: 1
-        StepCosts.safe_bits = Guard.min_bits = 1
-        StepCosts.seconds_by_width = lambda self: {1: self.seconds(1)}
+        leader.width_of_step = lambda bits, step: bits
+        Guard.min_bits = 1
+        StepCosts.waits = lambda self, *_: {1: 0}
     sys.argv = sys.argv[1:]
     runpy.run_path(sys.argv[0], run_name="__main__")
