@@ -115,6 +115,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         *_table(rows, "banking", "accuracy"),
         NOTES_ON_BANKING,
         ON_SLOW_LINK,
+        *(_table(rows, "banking_wifi", "accuracy") if find(rows, job="banking_wifi") else ()),
         "## Drift by rounding",
         DRIFT,
         *_table_of_drift(find(rows, job="drift")),
