@@ -173,7 +173,9 @@ class Controller:
 
     def after_lost_trial(self) -> Controller:
         """Returns the controller for the whole group's further steps."""
-        lost_seconds = sum(step.seconds - self.timings.period for step in self.trial_steps)
+        # A wait for a machine without a share, such as a stall of its loader, is not the trial's.
+        lost_per_step = self.trial_period + self.timings.cost() - self.timings.period
+        lost_seconds = len(self.trial_steps) * lost_per_step
         wait = max(seconds_to_retry(self.losses + 1), lost_seconds / TRIAL_SHARE)
         return replace(
             self.with_other_shares(),
