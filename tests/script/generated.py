@@ -151,13 +151,20 @@ labels = (inputs @ torch.randn(16, 4) + 2 * torch.randn(SIZE, 4)).argmax(1)
 data = [dict(x=inputs[n], y=labels[n], mask=torch.tensor(n % 16 in (0, 1, 2, 5, 8, 11, 12, 14, 15)))
         for n in range(SIZE)]
 order = torch.Generator().manual_seed(1)
-model = nn.Sequential(nn.Linear(16, 24), nn.Tanh(), nn.Linear(24, 4))
+
+class Counting(nn.Tanh):
+    def forward(self, x):
+        sizes.append(len(x))
+        return super().forward(x)
+
+model = nn.Sequential(nn.Linear(16, 24), Counting(), nn.Linear(24, 4))
 first = nn.utils.parameters_to_vector(model.parameters()).detach()
 average = first.clone()
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.8)
 weights = list(model.parameters())
 sizes = []
 decided_by = []
+calls = []
 
 class WithLoss(nn.ModuleList):
     def forward(self, batch):
@@ -210,9 +217,9 @@ def wait_for(file):
         time.sleep(0 if name == "alone" or Path(file).exists() else 0.1)
 
 def loss_of(x, y, mask):
-    sizes.append(len(y))
+    calls.append(name)
     Path(name + ".computes").touch()
-    if len(sizes) == WAITS_AT and name == "machine-0":
+    if len(calls) == WAITS_AT and name == "machine-0":
         Path("is-due").touch()
         wait_for("machine-1.computes")
         time.sleep(0 if name == "alone" else SECONDS_TO_JOIN)
@@ -326,9 +333,10 @@ class Script(NamedTuple):
         """What the log may give as a reason for another result than one machine's."""
         reasons = []
         if not self.deals_micro_batches:
-            reasons += ["the loss compares the samples"] * (self.loss in COUPLED)
+            is_trainer = self.loop in ("Trainer", "Lightning")
+            reasons += ["the loss compares the samples"] * (is_trainer and self.loss in COUPLED)
             reasons += ["have had different terms"] * (self.loss == "an optional term")
-        return reasons + ["`seen` counts only this machine's"] * (self.schedule == "samples")
+        return reasons
 
     @property
     def files(self) -> dict[str, str]:

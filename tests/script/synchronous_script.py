@@ -5,6 +5,7 @@
 It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
 If a file `parts_are_slow` exists, a part of a batch takes longer than a whole one, and a run
 needs little evidence to drop a machine. If a file `short` exists, it ends after three batches.
+If a file `looks` exists, it prints its hits, and moves a weight by the mean of its samples.
 """
 
 import os
@@ -43,6 +44,7 @@ if parts_are_slow:
     slowdown.MIN_SECONDS = 2.0
     slowdown.MIN_COMPARISONS = 2
     slow_rounds.MIN_COMPARED_SECONDS = 1.0
+looks = Path("looks").exists()
 first = {name: each.clone() for name, each in model.state_dict().items()}
 
 
@@ -62,7 +64,10 @@ def loss_of(module, batch):
     if parts_are_slow:
         time.sleep(0.1 if samples == (12 if "ranks" in style else 24) else 0.15)
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
-    return cross_entropy(module(batch[0]), batch[1])
+    scores = module(batch[0])
+    if looks:
+        print("hits", (scores.argmax(1) == batch[1]).sum().item(), flush=True)
+    return cross_entropy(scores, batch[1])
 
 
 def plain():
@@ -77,7 +82,9 @@ def plain():
         schedule.step()
         if style == "drifts" and out.endswith("1") and schedule.last_epoch == 2:
             model[0].weight.data += 1e-3
-        if style == "keeps_drifting":
+        if style == "keeps_drifting" and out.endswith("1"):
+            model[3].bias.data += 0.01
+        if looks:
             model[3].bias.data += 0.01 * batch[0][:, :4].mean(0)
 
 

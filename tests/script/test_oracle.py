@@ -70,7 +70,7 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_diff
     assert not has_dropped or script.skip == "out of memory", said
     assert "gradients of different batches" not in log, said
     assert not re.search(r"(?<![-\w])rounds?\b(?! trip)", log), said
-    if ranks == 1 and not (has_dropped or "counts or measures a batch" in log):
+    if ranks == 1 and not has_dropped:
         expected = pytest.approx(figures_in(plain.stdout), rel=TOLERANCE, nan_ok=True)
         assert figures_in(printed) == expected, said
     alone, *joined = (torch.load(f"{name}.pt") for name in ("alone", "machine-0", "machine-1"))
@@ -85,12 +85,9 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_diff
         assert (each["average"] - alone["average"]).norm() < TOLERANCE * move, said
         assert each["rate"] == pytest.approx(alone["rate"]), said
         assert min(each["sizes"]) > 1, said
-    if script.extra == "cache":
-        assert "the loss does not shrink with the batch" in log, said
-    else:
+    if script.extra != "cache" or "the loss does not shrink with the batch" not in log:
         assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
-        if script.figure != "by its count":  # That is wrong only with a summed loss.
-            assert ("[inexact-split]" in log) == (script.figure != "mean"), said
+        assert "[inexact-split]" not in log, said
 
 
 @pytest.mark.in_ci("1")
@@ -101,7 +98,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     assert_one_training(script_of(seed), machines, monkeypatch)
 
 
-@pytest.mark.in_ci("script0", "script2", "script4", "script5")
+@pytest.mark.in_ci("script0", "script2", "script4", "script5", "script8", "script9")
 @pytest.mark.parametrize(
     "script",
     [
@@ -113,6 +110,8 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "global seed", "mean", "steps", skip="out of memory", figure="hits"),
         Script("plain", "global seed", "mean", "steps", skip="NaN", is_late=True),
         Script("plain", "in order", "an optional term"),
+        Script("plain", "shuffled", "einsum", figure="hits", is_late=True),
+        Script("Accelerate", "shuffled", "mean", "samples", window=2, figure="by the dataset"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

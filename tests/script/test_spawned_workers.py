@@ -46,7 +46,8 @@ if __name__ == "__main__":
             optimizer.zero_grad()
             model(x).square().mean().backward()
             optimizer.step()
-            seen += [int((ROWS == row).all(1).nonzero()) for row in x] * epoch
+            seen.extend(x.tolist() * epoch)
+    seen = [ROWS.tolist().index(row) for row in seen]
     torch.save({"model": model.state_dict(), "seen": seen}, out)
 """
 

@@ -158,7 +158,7 @@ def test_a_newcomer_that_needs_local_steps_does_not_end_a_machine_that_insists(p
     ended(first)
 
 
-def test_buffers_that_follow_the_samples_leave_the_training_to_one_machine(pair) -> None:
+def test_buffers_that_differ_leave_the_training_to_one_machine(pair) -> None:
     pair.style = "centre"
     _, logs = pair.together()
     assert all("since the model keeps writing buffers" in " ".join(log.split()) for log in logs)

@@ -23,7 +23,8 @@ torch.manual_seed(0)
 x, seen = torch.randn(96, 8), []
 loader = torch.utils.data.DataLoader(range(96), 8, shuffle=True)
 steps = len(loader)
-model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8) if kind == "BatchNorm" else nn.Tanh())
+layers = {"BatchNorm": nn.BatchNorm1d(8), "centered": nn.Softmax(0)}
+model = nn.Sequential(nn.Linear(8, 8), layers.get(kind, nn.Tanh()))
 wrapped = model
 if "LOCAL_RANK" in os.environ:
     wrapped = nn.parallel.DistributedDataParallel(model)
@@ -64,7 +65,7 @@ COMPARES = "the loss compares the samples"
 @pytest.mark.parametrize(
     ("python", "kind", "why"),
     [
-        (PYTHON, "pairs", COMPARES),
+        (PYTHON, "centered", COMPARES),
         (PYTHON, "BatchNorm", "BatchNorm"),
         pytest.param(PYTHON, "Trainer", COMPARES, marks=exhaustive),
         pytest.param(TWO_RANKS, "pairs", COMPARES, marks=exhaustive),

@@ -78,7 +78,7 @@ for step, (inputs, labels) in enumerate(batches(), 1):
         print(f"computed {len(labels)}", flush=True)
         time.sleep(0.2 if Path("held").exists() else 0.0005 * len(labels))
     if "centre" in traits:
-        model.centre.lerp_(inputs.mean(0), 0.1)
+        model.centre += 1 + out.endswith("1")
     output = wrapped(inputs.to(dtype))
     if step in overflows_at or "always" in traits:
         output.register_hook(lambda grad: grad * torch.inf)

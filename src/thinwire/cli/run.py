@@ -153,7 +153,8 @@ def run(
         typer.Option(
             metavar="split|keep",
             help="Split each of the script's steps across the machines, or keep whole batches and "
-            "shard the data. The default is keep for numbered machines, and split otherwise.",
+            "shard the data. The default is keep for numbered machines, and split otherwise. If "
+            "given, split also accepts that a loop sees only a part of each batch.",
             rich_help_panel=TRAINING,
         ),
     ] = None,
@@ -363,6 +364,7 @@ def run(
             is_fresh=fresh,
             has_hosts=bool(host_options.names),
             batch=join_options.batch if batch is None else batch,
+            accepts_parts=batch == "split",
             sync=sync,
             min_bits=min_bits,
             peer_port=parse_peer_port(
@@ -387,7 +389,7 @@ def run(
         _start(command, options)
     user_options = [
         ("--key", key),
-        ("--batch", batch if machines is None else None),  # A fixed run stores this option.
+        ("--batch", batch if batch == "split" else None),  # The run stores `--batch keep`.
         ("--sync", sync),
         ("--min-bits", None if min_bits is None else f"{min_bits:g}"),
         ("--preset", preset),

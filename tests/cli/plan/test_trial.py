@@ -24,6 +24,8 @@ from safetensors.torch import save_file
 save_file({}, "out/best.pt")
 log = open("log.txt", "w")
 model = torch.nn.Linear(8, 8)
+if "coupled" in sys.argv:
+    model = torch.nn.Sequential(model, torch.nn.Softmax(0))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(16 * 40, 8), 16)):
     y = model(x)

@@ -144,9 +144,10 @@ PATCHES = {
             "script.libraries.lightning:_patch_metrics",
         ),
         Patch(
-            "a tensor's sizes, sums and conversions, during a loop's first 128 parts",
-            "warn of a figure that covers only a part",
-            "script.join_mode.split.figures:install script.join_mode.split.figures:remove",
+            "the model's `_compiled_call_impl` and layers' modes; `torch.compile`",
+            "check and split the model's calls",
+            "script.libraries.torch:_watch_gradients "
+            "script.join_mode.split.at_model.call:_without_statistics",
         ),
         Patch(
             "a loader's `in_order`",

@@ -40,6 +40,7 @@ LIVE = (
     "script.ending", "script.in_step", "script.join_mode.optimizers.ddp",
     "script.join_mode.process.first_plan", "script.join_mode.process.machine",
     "script.join_mode.process.probe", "script.join_mode.progress.reporter",
+    "script.join_mode.split.at_model.state",
     "script.join_mode.watch.generators", "script.join_mode.watch.lineage", "script.site_steps",
     "script.startup.sitecustomize", "script.startup.thinwire_startup", "snapshots.draws",
     "sync.connect.loops", "sync.connect.replica", "sync.connect.rng", "sync.connect.run",

@@ -258,6 +258,7 @@ class RealHost:
             "machines": options.machines,
             "own_data": options.own_data,
             "batch": options.batch,
+            "accepts_parts": options.accepts_parts,
             "elastic": options.is_elastic,
             "awaits_all": options.numbering == "fixed",
             "has_hosts": options.has_hosts,

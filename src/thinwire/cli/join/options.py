@@ -53,6 +53,7 @@ class JoinOptions:
             user did not set it.
         restarts: whether the launcher restarts a command that fails or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
+        accepts_parts: whether the user has asked for split steps, even if they are not exact.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         min_bits: the fewest bits per gradient element that the user allows; None if not given.
         numbering: "user" if `--machine` or Slurm numbers the machines. Otherwise the run does so:
@@ -80,6 +81,7 @@ class JoinOptions:
     is_sidecar: bool = False
     is_fresh: bool = False
     has_hosts: bool = False
+    accepts_parts: bool = False
 
     @property
     def is_elastic(self) -> bool:

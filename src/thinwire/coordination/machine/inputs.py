@@ -109,7 +109,7 @@ def local_modules() -> dict[str, Path]:
     for name, module in list(sys.modules.items()):
         # A lazy module imports others when it is asked for an attribute.
         file = inspect.getattr_static(module, "__file__", None)
-        if isinstance(file, str) and file.endswith(".py") and _is_of_user(file):
+        if isinstance(file, str) and file.endswith(".py") and is_of_user(file):
             files[name] = Path(file).absolute()
     files.pop("__mp_main__", None)
     # A library may have generated a module in a temporary folder, under any name.
@@ -145,7 +145,7 @@ def read_files() -> list[Path]:
     of_imports = {os.path.abspath(folder) for folder in sys.path_importer_cache}
     read = (name for name, is_written in opened.items() if not (is_written or name in of_imports))
     modules = set(local_modules().values())
-    files = (Path(name) for name in read if _is_of_user(name))
+    files = (Path(name) for name in read if is_of_user(name))
     return [file for file in files if file not in modules and _is_input(file)]
 
 
@@ -183,7 +183,8 @@ def _own_parts(file: Path) -> tuple[str, ...]:
     return file.parts[shared:]
 
 
-def _is_of_user(file: str) -> bool:
+def is_of_user(file: str) -> bool:
+    """Returns whether a file belongs neither to an installed package nor to the system."""
     return not file.startswith(_installed_folders()) and "-packages" + os.sep not in file
 
 

@@ -80,6 +80,16 @@ class StepSampler:
         turn = slot.at if rotates else 0
         return partial(cut.taken, shares, self.machine, turn=turn), plan
 
+    def newest_plan(self, cut: Cut) -> Plan:
+        """Returns the plan for a step that is divided only when it begins, with nothing read ahead.
+
+        All machines learn of a plan in the same exchange, so they can follow it at once.
+        """
+        self.cut = cut
+        self._furthest = Slot(0, 0)
+        other_machine = 1 if self.machine == 0 else 0
+        return self.plans[-1].only_for(other_machine) if self.skims else self.plans[-1]
+
     def valid_plan(self, plan: Plan | None) -> Plan:
         """Returns `plan` if it is one of the run's plans, and otherwise the newest plan.
 

@@ -147,9 +147,10 @@ class JoinedWorld(World):
         self._optimizers += 1
         has_begun = bool(follower.passes or follower.has_trained or follower.ignores_steps)
         if self._optimizers <= MAX_WATCHED_OPTIMIZERS and not has_begun and params_of(optimizer):
-            for model in self._find_models(optimizer):
+            for model in (models := self._find_models(optimizer)):
                 follower.evaluation.watch_early(model)
                 self._activity.models.add(unwrapped_module(model))
+            self._watch_calls(models)
         # Ignore the optimizer that an adversarial attack creates for its inputs, and the optimizer
         # that thinwire's probes create for a tiny model.
         is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
@@ -159,6 +160,11 @@ class JoinedWorld(World):
             self.optimizer_registry.new[optimizer] = follower.passes
             if has_begun:  # Models of an earlier training no longer show if the script evaluates.
                 self._activity.models.clear()
+
+    def _watch_calls(self, models: Sequence[nn.Module]) -> None:
+        splitter = self._data.splitter
+        if self._data.wants_split and splitter.can_split_at_model:
+            splitter.at_model.watch(models, self.script_steps)
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
@@ -219,6 +225,7 @@ class JoinedWorld(World):
         check = self.optimizer_registry.training_check
         if check is not None and not self._activity.counts.backward:
             check.first_loss = FirstLoss.of(losses, self.synchronous.scaler())
+        self._data.pass_begins()
         self._activity.on_backward()
         if self._data.splits_steps:
             self._data.splitter.look_at(losses)
@@ -378,6 +385,7 @@ class JoinedWorld(World):
             return
         confirm_run(self.optimizer_registry.steps_of(optimizer))
         number = self.optimizer_registry.number_of(optimizer)
+        self._watch_calls(models)  # The model of a later optimizer is not watched yet.
         for kind in self._kinds:
             if kind.attach(optimizer, number, models):
                 break

@@ -293,6 +293,7 @@ def machine_data() -> MachineData:
         agree if options["seed"] & KEEPS_SCRIPT_RNG else None,
         takes_local_steps=asks_for_local_steps(),
     )
+    data.splitter.accepts_parts = options.get("accepts_parts", False)
     data.splitter.begins_whole |= options["where"].startswith(SCHEME)
     return data
 
@@ -342,6 +343,13 @@ def _watch_gradients() -> None:
         if torch.compiler.is_compiling() or in_backward() or not follower.cache_info().currsize:
             return run(*args, **kwargs)
         return _uncompiled()(_call_grad, functools.partial(run, *args, **kwargs))
+
+    @patch(torch, "compile")
+    def compile_model(original: Call, /, *args: Any, **kwargs: Any) -> Any:
+        compiled = original(*args, **kwargs)
+        if isinstance(compiled, nn.Module) and args and follower.cache_info().currsize:
+            machine_data().splitter.at_model.on_compiled(args[0], compiled)
+        return compiled
 
     def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         if follower.cache_info().currsize and not torch.compiler.is_compiling():

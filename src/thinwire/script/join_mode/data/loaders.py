@@ -43,7 +43,7 @@ from thinwire.script.join_mode.split.choice import (
     log_no_loader,
     why_not_split,
 )
-from thinwire.script.join_mode.split.cuts import MIN_SAMPLES, NO_LOADER, for_one_machine
+from thinwire.script.join_mode.split.cuts import MIN_SAMPLES, NO_LOADER
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity, SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
@@ -248,6 +248,7 @@ class MachineData:
             self.activity,
             may_shard=takes_local_steps and not is_elastic,
         )
+        self.splitter.is_synchronous = not takes_local_steps
         self.splitter.on_new_cut = self._cut_anew
         self.splits_steps = False
         self.takes_local_steps = takes_local_steps
@@ -271,6 +272,8 @@ class MachineData:
 
     def _keeps_rng(self) -> bool:
         """Returns whether training must use the script's own RNG state; see `ScriptRNG`."""
+        if self.splitter.splits_at_model:
+            return True
         # A script without a loader draws its own batches, which must differ between machines.
         is_first_step = self.splitter.is_in_whole_first_step and self._may_split_steps()
         has_loader = self.splits_steps or self.activity.has_training_batch
@@ -311,7 +314,7 @@ class MachineData:
         step_sampler = self.step_sampler
         if self.is_elastic and role is None and not self.takes_local_steps:
             self.sharding_enabled = False
-            step_sampler.cut = for_one_machine(NO_LOADER)
+            step_sampler.cut = self.splitter.cut_for(None)
             return self._gather_shapes(0, 1, step_sampler.cut.word), ""
         if self.is_elastic and role is None:
             # Each machine draws its own batches, so it does not matter how many there are.
@@ -362,6 +365,16 @@ class MachineData:
             self.step_sampler.cut = cut
         elif self.activity.counts.steps:
             self.splitter.warn_of_whole_steps(cut.reason)
+
+    def pass_begins(self) -> None:
+        """Chooses the split at the model, if no loader has given the first pass its batch."""
+        is_first = not self.activity.counts.backward and self.wants_split
+        has_fed = is_first and any(role.trains is not False for role in self.last_sweeps)
+        if is_first and not has_fed and self.splitter.can_split_at_model:
+            guess = self.roles.likeliest_training_loader()
+            # A script may warm up on made-up data, before it reads a loader that shuffles.
+            if guess is None or not (guess.shuffles or guess.declared):
+                self.splitter.at_model.need(NO_LOADER)
 
     def training_begins(self) -> None:
         """Exchanges shapes with the other machines, and ignores a loader wrongly taken to train."""

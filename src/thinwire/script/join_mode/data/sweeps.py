@@ -221,7 +221,11 @@ class LoaderSweep(Iterator[Any]):
             return base_seed if is_common or not self._is_expected else self._seeds[0]
         # In training, each machine's workers need their own random numbers for augmentation.
         # torch adds a worker's id to the base seed, so the machines are 2**16 apart.
-        offset = (self._data.machine << 16) if self._is_expected else 0
+        if self._is_expected and self._data.wants_split and self._data.splitter.can_split_at_model:
+            self._choose_cut()
+        # With a split at the model, all machines must augment the whole batch alike.
+        has_own_samples = self._is_expected and not self._data.splitter.splits_at_model
+        offset = (self._data.machine << 16) if has_own_samples else 0
         return (base_seed + offset) % (1 << 63)
 
     @contextmanager
@@ -283,6 +287,7 @@ class LoaderSweep(Iterator[Any]):
         if self.cut is not None or not (self.is_sharded and data.is_split(self.role)):
             return
         self.cut = data.splitter.cut_for(self.role, is_final=True)
+        data.splitter.sweep_begins(self.role, self.cut, self._stack)
         if self.cut.unit == "sample":
             first = Slot(self.epoch, 0, self._full_length)
             self._cutter = BatchCutter(data.splitter, self.cut, self.role, first)
@@ -409,7 +414,6 @@ class LoaderSweep(Iterator[Any]):
         skips while it restores a stream, or that another loader's dataset reads, are not counted.
         """
         data = self._data
-        data.splitter.fetch_begins()
         if not (self._has_started or self._is_certain):
             self._guess_if_training()  # The iterator may have been created before the loop.
         if self.role.is_stream and not self._fetches and is_restoring_loader():

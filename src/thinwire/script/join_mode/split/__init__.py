@@ -23,9 +23,8 @@ the machines exchange during a step.
     methods.py    lets `reads` and `addends` see a script's scalars
     other_parts.py  asks the other machines for their divisors and losses
     part.py       the part of a step that one machine computes
-    counts.py     finds a loop that counts the samples which it receives
-    figures.py    finds a loop that computes a metric from its part of a batch
-    whole_sizes.py  finds a division by the size of the dataset, which makes such a metric wrong
+    counts.py     finds out how a loop uses a counter
+    at_model/     splits the calls of the model instead, if the script looks at its batch
     splitter.py   tracks what this process splits, and the parts that the script receives
     batches.py    cuts the batches of one sweep; script/libraries/windows/ assigns micro-batches
     whole_steps.py  keeps the first batches whole, so that a whole step can be timed

@@ -17,13 +17,14 @@ from torch import Tensor
 
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan, Slot
-from thinwire.script.join_mode.split.counts import IGNORED_LABEL
 from thinwire.script.join_mode.split.coupling import BatchShape
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.splitter import StepSplitter
-from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.watch.content import tensors_of
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
+
+IGNORED_LABEL = -100
+"""The default `ignore_index` of torch's cross-entropy."""
 
 
 class BatchCutter:
@@ -56,7 +57,6 @@ class BatchCutter:
         self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
         self._readers = local_ranks() if role.read_mode == "split" else 1
         self._may_train = torch.is_grad_enabled()
-        self._is_trainer_loader = bool(role.declared)
         self.is_cutting = False
         self.withheld_batches: deque[Any] = deque()
         self.cut_batches = 0
@@ -144,9 +144,6 @@ class BatchCutter:
             self._splitter.parts.append(arrived)  # A loss of this batch must still be probed.
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
-        if part.fraction < 1 and not self._is_trainer_loader:
-            whole_sizes = WholeSizes(self._cut.items, self._role.size)
-            self._splitter.watch_counts(batch, int(part.weight), whole_sizes)
         return 0 if part.is_copy else int(part.weight)
 
     def sweep_ends(self) -> None:

@@ -54,15 +54,25 @@ def log_fallback(reason: str, machines: int) -> None:
         )  # fmt: skip
 
 
-def log_one_machine(reason: str) -> None:
-    """Logs that a run cannot split its steps, and how to use two machines anyway."""
+def log_one_machine(reason: str, may_accept: bool = False) -> None:
+    """Logs that a run cannot split its steps, and how to use two machines anyway.
+
+    Args:
+        reason: why the steps are not split.
+        may_accept: whether the user can accept that the script sees only parts of its batches.
+    """
+    remedy = (
+        f"To train on several, start a new run with {option_for_shards()}: that shards the data, "
+        "and gives a different model"
+    )
+    if may_accept:
+        remedy = "If that line may cover only one machine's samples, pass --batch split"
     if is_first_rank():
         log_warning(
             "whole-steps",
             "this script's steps cannot be split, since %s. So one machine trains, and any other "
-            "stands by. To train on several, start a new run with %s: that shards the data, and "
-            "gives a different model. Or divide the work yourself, with thinwire.connect",
-            reason, option_for_shards(),
+            "stands by. %s. Or divide the work yourself, with thinwire.connect",
+            reason, remedy,
         )  # fmt: skip
 
 

@@ -1,94 +1,22 @@
-"""Detects a loop that relies on its own count of samples, which is too small if batches are split.
-
-The loop's source code only yields candidate variables. Their values show which ones count samples.
-"""
+"""Finds out from a loop's source how it uses a counter, or the size of its batch."""
 
 from __future__ import annotations
 
 import ast
 import inspect
 import re
-from collections import deque
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 
-from thinwire.script.join_mode.watch.content import tensors_of
 from thinwire.script.loops import enclosing_loops, evaluate, evaluate_int
 
-IGNORED_LABEL = -100
-"""The default `ignore_index` of torch's cross-entropy."""
-WATCHED_BATCHES = 4
-MIN_MATCHES = 2
-"""How often a variable must grow by the batch size, since a single match may be a coincidence."""
 SHOWS = re.compile(r"print|log|info|debug|write|scalar|postfix|description|format")
 """Matches the names of functions that only show a value."""
 GUARD = re.compile(r"(max|float|1|1\.0|1e-\d+|[(), +])*")
 """Matches what is left of a divisor such as `max(n, 1)` or `n + 1e-8` without its variable."""
 SIZE_OF_BATCH = re.compile(r"len\((.+)\)|(.+)\.size\(0\)|(.+)\.shape\[0\]")
-
-
-class CountWatch:
-    """Tracks the running sums in the script's loops over the first batches that are cut."""
-
-    def __init__(self) -> None:
-        self._batches = 0
-        self._values: dict[str, int] = {}
-        self._matches: dict[str, int] = {}
-        # A loader may be read ahead of the script.
-        self._sizes: deque[set[int]] = deque(maxlen=3)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether enough batches have been watched."""
-        return self._batches >= WATCHED_BATCHES + MIN_MATCHES
-
-    def counter_before(self, batch: Any, samples: int) -> str:
-        """Records the next cut batch; returns a variable that sums such batches' sizes, or ""."""
-        if self.is_over:
-            return ""
-        self._batches += 1
-        previous_values = self._values
-        self._values = dict(_sums_that_matter())
-        sizes = set().union(*self._sizes) - {0, 1}  # A step counter also grows by 0 or 1.
-        self._sizes.append({samples, *_token_counts(batch)} if self._values else set())
-        for name, value in self._values.items():
-            if value - previous_values.get(name, value) in sizes:
-                self._matches[name] = self._matches.get(name, 0) + 1
-                if self._matches[name] == MIN_MATCHES:
-                    return name
-        return ""
-
-
-def _token_counts(batch: Any) -> Iterator[int]:
-    """Yields the numbers of tokens that a script might count in a batch."""
-    for tensor in tensors_of(batch):
-        yield tensor.numel()
-        if not tensor.is_floating_point():
-            yield int(tensor.count_nonzero())
-            yield int((tensor.long() != IGNORED_LABEL).sum())
-
-
-def _sums_that_matter() -> Iterator[tuple[str, int]]:
-    """Yields the integers that the two innermost loops update, as with `+=`, and rely on."""
-    loops = list(enclosing_loops(inspect.currentframe()))
-    for loop, variables in loops[:2]:
-        targets = (node.target for node in ast.walk(loop) if isinstance(node, ast.AugAssign))
-        for target in targets:
-            name = ast.unparse(target)
-            value = _count_in(target, variables)
-            if value is not None and any(is_used(name, scope) for scope, _ in loops):
-                yield name, value
-
-
-def _count_in(target: ast.expr, variables: Any) -> int | None:
-    with suppress(Exception):
-        value = evaluate(target, variables)
-        if isinstance(value, Tensor) and not value.is_floating_point():
-            return int(value)
-    return evaluate_int(target, variables)
 
 
 def is_used(name: str, node: ast.AST) -> bool:

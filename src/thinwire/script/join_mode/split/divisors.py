@@ -110,7 +110,6 @@ class LossDivisors:
 
     Attributes:
         shares: exchanges divisors with the other machines.
-        has_sum: whether the last loss grows with the samples of its part.
         why_inexact: why no single weight reproduces a single machine's step; "" if a weight does.
         ignores_parts: whether the loss's tensors have kept their shapes although batches are cut.
         has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
@@ -123,7 +122,6 @@ class LossDivisors:
         self._other_parts = other_parts or OtherParts()
         self.shares = DivisorShares(self._other_parts)
         self._names = names or TermNames()
-        self.has_sum = False
         self.has_ranks = False
         self.why_inexact = ""
         self.ignores_parts = False
@@ -166,7 +164,6 @@ class LossDivisors:
             self._check_shapes([shape_before_mask(term) for term in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
-        self.has_sum = max(scales) > 1
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
         fraction = samples / whole if counts else 0.0
         if agreed := self.shares.scales(divisors, identities, samples, fraction, by_divisor):

@@ -7,12 +7,15 @@ exchange, or "by notes", which costs a separate round trip.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from typing import Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal, TypeVar
 
+from thinwire.base.host import Bytes
 from thinwire.base.system import REAL
 
+T = TypeVar("T")
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
+SwapBytes = Callable[[bytes], Mapping[int, Bytes]]
 WayOfLosses = Literal["none", "in frames", "by notes"]
 
 
@@ -36,6 +39,7 @@ class OtherParts:
         self.losses: WayOfLosses = "none"
         self.on_wait: list[Callable[[float], None]] = []
         self._swap: SwapNotes = lambda topic, numbers: []
+        self._swap_bytes: SwapBytes = lambda note: {}
 
     @property
     def shares_losses(self) -> bool:
@@ -50,6 +54,21 @@ class OtherParts:
         self.is_open = True
         self.losses = losses
         self._swap = swap
+
+    def carry_bytes(self, swap: SwapBytes) -> None:
+        """Sets the function that exchanges notes of any content, by their machines."""
+        self._swap_bytes = swap
+
+    def swap(self, note: bytes) -> Mapping[int, Bytes]:
+        """Sends a note of any content. Returns that of each machine which has sent one."""
+        return self._timed(self._swap_bytes, note) if self.group else {}
+
+    def _timed(self, swap: Callable[..., T], *arguments: object) -> T:
+        start_time = REAL.monotonic()
+        result = swap(*arguments)
+        for call in self.on_wait:
+            call(REAL.monotonic() - start_time)
+        return result
 
     def close(self) -> None:
         """Disables queries."""
@@ -67,10 +86,7 @@ class OtherParts:
         """
         if not self.group:
             return []
-        start_time = REAL.monotonic()
-        rows = self._swap(topic, [fraction, *numbers])
-        for call in self.on_wait:
-            call(REAL.monotonic() - start_time)
+        rows = self._timed(self._swap, topic, [fraction, *numbers])
         # Each row starts with its machine's fraction.
         # A machine that has read whole batches ahead has computed the other parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]

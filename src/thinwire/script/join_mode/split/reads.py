@@ -140,7 +140,7 @@ class LossReads:
     def _whole_step_value(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if the local value should be used."""
         node: Any = scalar.grad_fn
-        if not self._other_parts.shares_losses or has_had_pass(node):
+        if not self._other_parts.shares_losses or _has_had_pass(node):
             return None
         if _WHOLE not in node.metadata:
             node.metadata[_WHOLE] = self._query_whole_value(scalar)
@@ -154,7 +154,7 @@ class LossReads:
         if present is None or self._reads >= MAX_READS:
             return None
         graph = LossGraph(scalar)
-        if not graph.is_of_samples or any(map(has_had_pass, graph.scalars)):
+        if not graph.is_of_samples or any(map(_has_had_pass, graph.scalars)):
             return None
         part, counts = present
         query = self._value_for_micro_batch if part.shape is None else self._value_for_batch
@@ -197,6 +197,6 @@ class LossReads:
         return len(values) * mean - earlier_sum if math.isfinite(earlier_sum) else mean
 
 
-def has_had_pass(node: Any) -> bool:
+def _has_had_pass(node: Any) -> bool:
     """Returns whether a scalar's node belongs to a loss whose backward pass has begun."""
     return _HAS_HAD_PASS in node.metadata

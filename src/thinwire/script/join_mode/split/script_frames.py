@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import traceback
 from collections.abc import Iterator
 from types import FrameType
 
@@ -28,6 +29,12 @@ def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
         if not is_of_library(frame, packages):
             yield frame
         frame = frame.f_back
+
+
+def is_inside(module: str) -> bool:
+    """Returns whether a function of this module is among the active calls."""
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(frame.f_globals.get("__name__") == module for frame, _ in frames)
 
 
 def scalars_in(frame: FrameType) -> dict[str, Tensor]:

@@ -10,20 +10,22 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from threading import current_thread, main_thread
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from thinwire.base.log import routine
+from thinwire.base.log import LOG, routine
 from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.step_sampler import StepSampler
+from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
+from thinwire.script.join_mode.split.at_model.splitter import ModelSplitter
 from thinwire.script.join_mode.split.choice import log_one_machine
-from thinwire.script.join_mode.split.counts import CountWatch, line_that_skips_short_batches
+from thinwire.script.join_mode.split.counts import line_that_skips_short_batches
 from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
 from thinwire.script.join_mode.split.cuts import (
     MIN_SAMPLES,
@@ -34,7 +36,6 @@ from thinwire.script.join_mode.split.cuts import (
 )
 from thinwire.script.join_mode.split.decisions import place_of_decision
 from thinwire.script.join_mode.split.divisors import Divisor, LossDivisors, Weighing
-from thinwire.script.join_mode.split.figures import FigureWatch
 from thinwire.script.join_mode.split.identities import TermNames
 from thinwire.script.join_mode.split.modules import Modules, inspect_modules
 from thinwire.script.join_mode.split.other_parts import OtherParts, weighted_mean
@@ -42,7 +43,6 @@ from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import KnownTerms, LossGraph
 from thinwire.script.join_mode.split.values import LossValues
-from thinwire.script.join_mode.split.whole_sizes import WholeSizes
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import option_for_shards
@@ -55,16 +55,15 @@ NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
     "Start a new run with %s, which gives each machine its own batches"
 )
-
-
+SPLITS_AT_MODEL = "the machines split the %d rows of each call of the model, since %s"
 INEXACT = (
     "%s, and local steps give each machine's part of a batch a single weight. So the parts are "
     "averaged as under DDP. The average is exact if a trainer or Accelerate accumulates "
     "micro-batches"
 )
-COUNTS_PARTS = (
-    "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
-    "that follows it is off by that share. Count steps instead"
+SEES_PARTS = (
+    "%s, but gets only this machine's part of each step. So what it counts or keeps differs from "
+    "one machine's"
 )
 OTHER_TERMS = (
     "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
@@ -104,6 +103,8 @@ class StepSplitter:
     Attributes:
         begins_whole: whether every machine computes its whole first step. The machines can then
             compare its result, and no part counts before the script's gradients were examined.
+        is_synchronous: False once the run is known not to take synchronous steps.
+        accepts_parts: whether the user lets a loop that looks at its batch see only a part of it.
         plain_steps: the steps that the current training took before its local steps began.
         whole_steps: decides which batches are left uncut, so that a whole step can be timed.
         trainer: the loop of the `Trainer` or Lightning that has declared the training loader.
@@ -114,6 +115,7 @@ class StepSplitter:
         records_losses: whether `losses` is filled although no other machine needs it.
         losses: the loss scalars of the current step, if the machines are to average them.
         other_parts: queries the machines that compute the other parts.
+        at_model: splits the calls of the model instead of the batches, if the script needs that.
         decision: the source line at which the script acts on its training loss; "" if it does not.
         on_part: called before the script gets a part.
         on_batch_end: called when the script is done with a batch. The argument is the batch's place
@@ -140,6 +142,8 @@ class StepSplitter:
         self.machines = machines
         self.may_shard = may_shard
         self.begins_whole = not may_shard
+        self.is_synchronous = not may_shard
+        self.accepts_parts = False
         self.plain_steps = 0
         self.whole_steps = WholeSteps()
         self._activity = activity
@@ -156,6 +160,7 @@ class StepSplitter:
         self.losses = LossValues()
         self.records_losses = False
         self.other_parts = OtherParts()
+        self.at_model = ModelSplitter(step_sampler, activity, self.other_parts, self.whole_steps)
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
         self.decision = ""
         self.on_part: Callable[[], None] = lambda: None
@@ -166,12 +171,10 @@ class StepSplitter:
         # The places of the script's current batch, and of the last batch with a backward pass.
         self._open_place: tuple[int, ...] = ()
         self._trained_place: tuple[int, ...] = ()
-        self._figures = FigureWatch(activity, self.other_parts)
         self.on_new_cut: Callable[[], None] = lambda: None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
         self._divisors = LossDivisors(self.other_parts, TermNames(activity.models))
-        self._counts = CountWatch()
         self._carried = CarriedStateWatch()
         # The operations of each kind of loss that has been probed.
         self._probed_kinds: set[tuple[str, ...]] = set()
@@ -183,6 +186,9 @@ class StepSplitter:
         self._has_warned = False
         self._is_watching_model = False
         self._logged_cuts: set[Cut] = set()
+        # How each loop, by its call stack, can tell a part from a batch; and how the newest can.
+        self._loops: dict[Hashable, str] = {}
+        self._why_looks = ""
 
     # What is split.
 
@@ -194,7 +200,8 @@ class StepSplitter:
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
-            cut = Cut("batch", reason=NO_LOADER)
+            model_cut = self.at_model.cut if self.can_split_at_model else None
+            cut = model_cut or Cut("batch", reason=NO_LOADER)
         else:
             cut = self._best_cut(role, is_final, self.machines)
             if cut.reason and self._fewest_machines < self.machines:
@@ -235,11 +242,71 @@ class StepSplitter:
         # The search is slow, so it is repeated only when the model may have changed.
         if self._modules is None or self._activity.has_new_optimizer:
             self._modules = inspect_modules(made_after=self)
-        recipe = recipe._replace(
-            coupled_by=loop.coupled_by or self._modules.coupled_by,
-            has_batch_norm=self._modules.has_batch_norm,
-        )
+        coupled_by = loop.coupled_by or self._modules.coupled_by
+        if coupled_by and self.can_split_at_model:
+            self.at_model.need(f"{coupled_by} compares the samples of a batch with each other")
+            coupled_by = ""
+        recipe = recipe._replace(coupled_by=coupled_by, has_batch_norm=self._modules.has_batch_norm)
         return choose_cut(recipe, machines)
+
+    @property
+    def can_split_at_model(self) -> bool:
+        """Whether the machines could exchange a model's outputs. Only a first rank has a link."""
+        return self.is_synchronous and not self.may_shard and local_ranks() == 1
+
+    @property
+    def must_be_exact(self) -> bool:
+        """Whether one machine trains if a loop could tell its part from a whole step."""
+        return self.is_synchronous and not (self.may_shard or self.accepts_parts)
+
+    def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
+        """Chooses the split at the model, if the loop with this call stack looks at its batch."""
+        self.at_model.checks_calls = not role.declared and cut.unit == "sample"
+        if role.declared or cut.reason or self.at_model.why_needed:
+            return
+        if stack not in self._loops:
+            self._loops[stack] = why_loop_looks(has_whole_batches=cut.unit != "sample")
+        self._why_looks = self._loops[stack]
+        if self._why_looks and self.at_model.checks_calls and self.can_split_at_model:
+            self.at_model.need(self._why_looks)
+
+    def first_step_ends(self, is_synchronous: bool) -> None:
+        """Settles where an optimizer's steps are split, once its first step has been seen."""
+        at_model = self.at_model
+        refusal = at_model.refusal
+        self.first_gradient_at -= at_model.take_check_seconds()  # That is no work of the script.
+        is_cut = self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
+        # A recurrent model may keep a state for each row, which stays on one machine.
+        if is_cut and refusal and refusal.couples_rows and not self.needs_steady_rows:
+            at_model.need(refusal.reason)
+        reason = at_model.why_needed
+        self.is_synchronous &= is_synchronous
+        at_model.first_step_ends(self.can_split_at_model and at_model.cut is not None)
+        if not reason:
+            return
+        if at_model.why_needed and at_model.cut is not None:
+            self.step_sampler.cut = at_model.cut
+            self.announce(at_model.cut)
+        elif reason == NO_LOADER:
+            if refusal is not None:
+                LOG.info("the calls of the model cannot be split, since %s", refusal.reason)
+            self.step_sampler.cut = self.cut_for(None)
+        elif refusal is None or refusal.reason == reason:
+            self._cannot_split_at_model(reason, "it calls no model whose rows could be split")
+        else:
+            self._cannot_split_at_model(reason, refusal.reason)
+
+    def _cannot_split_at_model(self, why_needed: str, why_not: str) -> None:
+        """Lets one machine train, unless a loop only looks at its batch and may see parts."""
+        refusal = self.at_model.refusal
+        only_looks = why_needed == self._why_looks and not (refusal and refusal.couples_rows)
+        if only_looks and not self.must_be_exact:
+            if is_first_rank():
+                warn_once("inexact-split", SEES_PARTS % why_needed)
+            return
+        is_explained = (refusal and refusal.reason == why_needed) or not self.is_synchronous
+        reason = why_needed if is_explained else f"{why_needed}, and {why_not}"
+        self._leave_to_one_machine(reason, may_accept=only_looks)
 
     def announce(self, cut: Cut) -> None:
         """Logs once how a loader is split, after it has been seen to feed training."""
@@ -247,30 +314,46 @@ class StepSplitter:
             self.warn_of_whole_steps(cut.reason)
         elif cut.reason:
             self._leave_to_one_machine(cut.reason)
-        elif cut not in self._logged_cuts and self.applies(cut) and is_first_rank():
-            self._logged_cuts.add(cut)
-            routine("the machines split %s", cut.in_words)
+        elif self.at_model.why_needed:
+            if cut not in self._logged_cuts and cut is self.at_model.cut:
+                self._logged_cuts.add(cut)
+                routine(SPLITS_AT_MODEL, cut.items, self.at_model.why_needed)
+        elif self.applies(cut):
+            if self._why_looks:
+                self._cannot_split_at_model(self._why_looks, "a machine has several ranks")
+            if cut not in self._logged_cuts and self.applies(cut) and is_first_rank():
+                self._logged_cuts.add(cut)
+                routine("the machines split %s", cut.in_words)
 
-    def _leave_to_one_machine(self, reason: str) -> None:
+    def _leave_to_one_machine(self, reason: str, may_accept: bool = False) -> None:
         """Lets one machine take whole steps, since the run must not shard its data instead."""
         if self.one_machine is None:
             self.one_machine = for_one_machine(reason)
             self._has_warned = True
-            log_one_machine(reason)
+            log_one_machine(reason, may_accept)
         self.step_sampler.cut = self.one_machine
         self._keeps_batches = True
 
     def applies(self, cut: Cut) -> bool:
         """Returns False if the cut divides nothing, or the script needs whole batches after all."""
         if cut.unit == "sample":
-            return not (self._keeps_batches or cut.reason)
+            return not (self._keeps_batches or cut.reason or self.at_model.why_needed)
         return cut.unit == "micro-batch"
+
+    @property
+    def splits_at_model(self) -> bool:
+        """Whether the script gets whole batches, and only its model's calls are divided."""
+        return bool(self.at_model.why_needed) and self.one_machine is None
 
     @property
     def cuts_batch_norm(self) -> bool:
         """Whether a BatchNorm layer sees only a part of each batch."""
         is_cut = self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
-        return is_cut and self._modules is not None and self._modules.has_batch_norm
+        return (
+            (is_cut or self.splits_at_model)
+            and self._modules is not None
+            and self._modules.has_batch_norm
+        )
 
     @property
     def needs_steady_rows(self) -> bool:
@@ -339,9 +422,6 @@ class StepSplitter:
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
         if divisors.shares.is_ambiguous and is_first_rank():
             warn_once("inexact-split", OTHER_TERMS)
-        has_own_loss = self.other_parts.losses == "none" and not self._activity.has_new_optimizer
-        if divisors.has_sum and is_part:
-            self._figures.loss_is_sum(is_partial=has_own_loss)
 
     def _count_pass(self) -> None:
         place = self.parts[-1].place
@@ -392,6 +472,9 @@ class StepSplitter:
             reason = "the loss compares the samples of a batch with each other"
         elif is_first and (line := line_that_skips_short_batches(shape.samples)):
             reason = f"line {line} of the script leaves out a batch that has fewer samples"
+        if reason and self.can_split_at_model and self.is_in_whole_first_step:
+            self.at_model.need(reason)
+            return
         if reason and is_first and not self.may_shard:
             self._leave_to_one_machine(reason)
         if not reason and items < MIN_SAMPLES * self._fewest_machines:
@@ -415,7 +498,8 @@ class StepSplitter:
         return weight
 
     def _present_part(self) -> tuple[StepPart, bool] | None:
-        return None if self._activity.is_evaluating else (self.parts[-1], not self.is_idle)
+        has_whole_losses = self._activity.is_evaluating or self.splits_at_model
+        return None if has_whole_losses else (self.parts[-1], not self.is_idle)
 
     def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
         """Averages a trainer's metrics over the machines; returns {} if they cannot be queried."""
@@ -427,15 +511,6 @@ class StepSplitter:
             return {}
         fractions, *columns = zip(*rows, strict=True)
         return {n: weighted_mean(col, fractions) for n, col in zip(names, columns, strict=True)}
-
-    def watch_counts(self, batch: Any, samples: int, whole_sizes: WholeSizes) -> None:
-        """Passes a part to the checks for partial counts and metrics, before the script gets it."""
-        if self._counts.is_over and self._figures.is_over:
-            return
-        if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
-            log_warning("inexact-split", COUNTS_PARTS, name)
-        if is_first_rank():
-            self._figures.part_begins(batch, samples, whole_sizes)
 
     # Parts.
 
@@ -490,16 +565,11 @@ class StepSplitter:
         if place and current_thread() is main_thread():
             self.on_batch_end(() if place == self._trained_place else place)
 
-    def fetch_begins(self) -> None:
-        """Runs before any loader loads a batch."""
-        self._figures.part_ends()
-
     def backward_ended(self) -> None:
         """Records the end of a backward pass, and shares the loss if no gradient exchange does."""
         if self.parts[-1].place != self._trained_place:
             self._trained_place = self.parts[-1].place
             self.trained_batches += 1
-        self._figures.backward_ended()
         if self.micro_batches_left is not None:
             self.mark_micro_batch()
         if self.other_parts.losses == "by notes" and not (
@@ -519,7 +589,6 @@ class StepSplitter:
         self.step_sampler.training_begins()
         self.plain_steps = 0
         self._divisors = LossDivisors(self.other_parts, TermNames(self._activity.models))
-        self._counts = CountWatch()
         self._carried.passes_end()
         self._carried = CarriedStateWatch()
         self._probed_kinds = set()

@@ -61,6 +61,11 @@ class WholeSteps:
         self._left[loader] = (cut - 1, whole) if cut else (0, max(0, whole - 1))
         return not cut and whole > 0
 
+    def takes_whole_step(self) -> bool:
+        """Like `takes_whole`, for all batches of a step that is divided only when it begins."""
+        answers = [self.takes_whole(self, read_ahead=0) for _ in range(self._batches_of_step)]
+        return any(answers)
+
     def _first_counts(self, read_ahead: int, ranks: int) -> tuple[int, int]:
         """Returns how many of a loader's next batches are cut, and how many then stay whole."""
         batches_of_step = self._batches_of_step * ranks

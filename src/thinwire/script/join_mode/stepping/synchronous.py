@@ -103,6 +103,7 @@ class SynchronousStepping(Stepping):
         reason = self._why_unsupported(optimizer, models)
         is_local = self.run_is_local(optimizer, number, reason)
         data.training_begins()
+        data.splitter.first_step_ends(is_synchronous=not (is_local or reason))
         if not (self._follower.plain or self._follower.rounds):
             self._time_whole_steps(optimizer)
         if is_local:

@@ -27,6 +27,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base.command import command_options
 from thinwire.base.device_number import quotient, read_together, scale_of
 from thinwire.base.ending import has_failed
+from thinwire.base.host import Bytes
 from thinwire.base.log import LOG, routine
 from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.system import REAL
@@ -271,6 +272,7 @@ class SyncSession:
         if data.splitter.began_at:
             stepper.note_first_step(data.splitter.began_at, self._first_step_seconds)
         data.splitter.on_micro_batch.append(stepper.timer.mark_micro_batch)
+        data.splitter.other_parts.carry_bytes(self._swap_bytes)
         data.splitter.other_parts.on_wait.append(stepper.timer.leave_out)
         return stepper
 
@@ -414,13 +416,18 @@ class SyncSession:
 
     def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         assert self._stepper is not None
-        manager = self._stepper.manager
-        if manager.group is None or manager.is_newcomer or self._drops.is_dropping:
+        if (group := self._stepper.manager.group) is None:
             return []
         # The group's id and its count of exchanges name this step on all machines.
-        step = manager.group.view.group, manager.group.index
+        return self._notes.swap((group.view.group, group.index), topic, numbers, self._swap_bytes)
+
+    def _swap_bytes(self, note: bytes) -> Mapping[int, Bytes]:
+        assert self._stepper is not None
+        manager = self._stepper.manager
+        if manager.is_newcomer or self._drops.is_dropping:
+            return {}
         with self._stepper.waiting():
-            return self._notes.swap(step, topic, numbers, manager.all_gather)
+            return manager.all_gather(note)
 
     def last_pass_begins(self, trained: Trained) -> None:
         """Lets a backward pass that should complete a step send its gradient buckets as it runs."""
@@ -455,6 +462,10 @@ class SyncSession:
             trained: the optimizer, which has this machine's part of a step's gradient.
             marks: the gradient's marks after the last backward pass; None if that pass just ended.
         """
+        self._average(trained, marks)
+        self._data.splitter.at_model.exchange_ends()
+
+    def _average(self, trained: Trained, marks: GradientMarks | None) -> None:
         optimizer = trained.optimizer()
         assert optimizer is not None
         stepper = self._stepper
@@ -493,6 +504,7 @@ class SyncSession:
             self._average_in_group(trained, optimizer, part, label, marks)
         else:
             splitter.lacks_other_parts |= was_in_group
+            self._add_lost_rows(trained, optimizer, [self._data.machine])
             self._train_alone(trained)
             self._rehearse(trained, optimizer)
         self.has_trained = True
@@ -590,6 +602,8 @@ class SyncSession:
     def _new_parts(self) -> list[StepPart]:
         """Returns the parts since the last exchange, the newest first."""
         splitter = self._data.splitter
+        if splitter.splits_at_model:
+            return [splitter.at_model.part]
         passes = self._data.activity.counts.backward - self._backward_passes
         # A resumed script has skipped some parts, and a second optimizer gets no new part.
         count = max(1, min(splitter.count - self._seen_parts, passes))
@@ -659,6 +673,7 @@ class SyncSession:
             self._stepper.trains_alone()
         if result is None:
             self._data.splitter.lacks_other_parts = True
+            self._add_lost_rows(trained, optimizer, [self._data.machine])
             return False
         outcome = _ExchangeOutcome(*result)
         if outcome.furthest:
@@ -695,6 +710,8 @@ class SyncSession:
         if frames.is_void:
             return _ExchangeOutcome(furthest=self._drops.furthest_in(frames, gradient.step))
         self._losses.write(frames.mean_of_losses())
+        if self._data.splitter.splits_at_model and not reduced.is_skipped:
+            self._complete_model_split(trained, frames)
         if gradient.is_whole or self._whole_steps:
             self._count_whole_steps(frames)
         return _ExchangeOutcome(
@@ -706,6 +723,23 @@ class SyncSession:
             terms_differ=not frames.have_same_label and _have_different_terms(frames),
             missed=frames.missed_steps().get(self._data.machine, 0),
         )
+
+    def _complete_model_split(self, trained: Trained, frames: Frames) -> None:
+        """Adds the rows of machines that are gone, and checks that all had the same loss."""
+        optimizer = trained.optimizer()
+        infos = [frames.infos[machine] for machine in frames.counted]
+        if optimizer is None or any(info.is_whole for info in infos):
+            return
+        self._add_lost_rows(trained, optimizer, frames.counted)
+        losses = [info.losses[0][1] for info in infos if info.losses and not info.is_scaled]
+        self.stop_splitting(self._data.splitter.at_model.why_unequal(losses))
+
+    def _add_lost_rows(
+        self, trained: Trained, optimizer: Optimizer, counted: Sequence[int]
+    ) -> None:
+        if self._data.splitter.splits_at_model:
+            scale = float(self._loss_scale()) if trained.is_unscaled else 1.0
+            self._data.splitter.at_model.add_lost_rows(counted, training_in(optimizer), scale)
 
     def _log_differences(self) -> None:
         """Logs why the result differs from single-machine training; again if BatchNorm appears."""

@@ -145,6 +145,8 @@ class Trial:
         # The parts since the last step, or the newest part if there were none.
         parts = list(splitter.parts)[min(-1, self._seen_parts - splitter.count) :]
         self._seen_parts = splitter.count
+        if splitter.splits_at_model:
+            parts = [splitter.at_model.part]
         fraction = statistics.mean(part.fraction for part in parts)
         eval_forwards = self._data.activity.counts.eval_forwards
         self._steps += 1

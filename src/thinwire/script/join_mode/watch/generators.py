@@ -13,7 +13,7 @@ import json
 import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -124,7 +124,7 @@ def states_as_text(states: States) -> str:
 
 def states_in(text: str | bytes) -> States | None:
     """Deserializes RNG states; None if they are corrupt or do not fit this process's RNGs."""
-    saved_states = host_states()
+    own_states = host_states()
     try:
         unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
         torch_state, numpy_state, (version, words, gauss) = json.loads(unpacked)
@@ -134,7 +134,35 @@ def states_in(text: str | bytes) -> States | None:
     except (ValueError, TypeError, LookupError, OverflowError, RuntimeError, zlib.error):
         return None
     finally:
-        set_host_states(saved_states)
+        set_host_states(own_states)
+
+
+def checksum_of_states() -> int:
+    """Returns a checksum of the generators of the host, which is cheap enough for each step."""
+    numpy_state: Any = np.random.get_state(legacy=False)["state"]
+    checksum = zlib.crc32(TORCH_CPU_RNG.state_bytes(), zlib.crc32(_state_as_bytes(numpy_state)))
+    return zlib.crc32(b"%d" % hash(random.getstate()[1]), checksum)
+
+
+def saved_states() -> bytes:
+    """Returns the states of the host's generators, and that of the current GPU's."""
+    gpu_states = [rng.get_state().tolist() for rng in _current_gpu_generators()]
+    return json.dumps([states_as_text(host_states()), gpu_states]).encode()
+
+
+def load_states(data: bytes | memoryview) -> None:
+    """Sets the generators to another machine's `saved_states`. Anything else changes nothing."""
+    with suppress(ValueError, TypeError, RuntimeError):
+        text, gpu_states = json.loads(bytes(data))
+        if (states := states_in(text)) is not None:
+            set_host_states(states)
+        for rng, state in zip(_current_gpu_generators(), gpu_states, strict=False):
+            rng.set_state(torch.tensor(state, dtype=torch.uint8, device="cpu"))
+
+
+def _current_gpu_generators() -> list[torch.Generator]:
+    generators = torch.cuda.default_generators
+    return [generators[torch.cuda.current_device()]] if generators else []
 
 
 def _gpu_generators() -> tuple[torch.Generator, ...]:

@@ -22,10 +22,9 @@ from torch import Tensor
 
 from thinwire.base.private_apis.python import loop_calls
 from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.counts import is_used
 from thinwire.script.join_mode.split.splitter import Loop
-from thinwire.script.join_mode.split.whole_sizes import WholeSizes
-from thinwire.script.join_mode.watch.content import samples_in
 from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
@@ -130,6 +129,8 @@ class LoopWindows:
             return
         find_cut = cache(lambda: window_cut(data, role))
         accumulates = torch.is_grad_enabled() and loop_calls(inspect.currentframe(), "accumulate")
+        if accumulates and data.splitter.must_be_exact and not self._why_no_window:
+            self._why_no_window = why_loop_looks(has_whole_batches=True)
         first_call = self._calls
         role.assigned_batches = 0
         for batch in source:
@@ -174,10 +175,6 @@ class LoopWindows:
             if number > count:
                 break
             loader.end_of_dataloader = is_last and number == count
-            if window.other_batches:
-                samples = samples_in(batch, role.batch_size)
-                whole_sizes = WholeSizes(samples * len(batches), role.size)
-                self._data.splitter.watch_counts(batch, samples, whole_sizes)
             if self._check is not None:
                 self._check.watch_batch(batch)
             yield batch

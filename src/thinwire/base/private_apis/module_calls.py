@@ -1,0 +1,159 @@
+"""The private names of torch with which a call of a module is split among machines."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
+
+from thinwire.base.private_apis.torch import TORCH, BeforeCall, never_compiled
+
+Call = Callable[..., Any]
+Around = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
+"""Gets a module, the function that calls it, and the arguments. Returns the call's result."""
+
+
+def flatten(value: Any) -> tuple[list[Any], Any]:
+    """Returns the leaves of nested containers, and their structure."""
+    leaves, structure = tree_flatten(value)
+    return leaves, structure
+
+
+def unflatten(leaves: Iterable[Any], structure: Any) -> Any:
+    """Inverts `flatten`."""
+    return tree_unflatten(leaves, structure)
+
+
+def forward_hooks(module: nn.Module) -> list[Call]:
+    """Returns the hooks that run before and after a module's forward pass."""
+    names = ("_forward_pre_hooks", "_forward_hooks")
+    tables = (TORCH.need(module, name, "split a model's calls") for name in names)
+    return [hook for table in tables for hook in table.values()]
+
+
+class AroundCall(BeforeCall):
+    """Like `BeforeCall`, but a function makes the call, and may change it."""
+
+    def __init__(self, module: nn.Module, around: Around) -> None:
+        super().__init__(module, lambda *_: None)
+        self._around = never_compiled(around)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Passes a call of the module to `around`."""
+        module: Any = self._module()
+        call = self._next or module._call_impl
+        if torch.compiler.is_compiling():
+            return call(*args, **kwargs)
+        # DataParallel's replicas share the original's attributes.
+        caller = sys._getframe(1).f_locals.get("self")
+        if isinstance(caller, nn.Module) and caller is not module:
+            return caller._call_impl(*args, **kwargs)  # type: ignore[no-untyped-call]
+        return self._around(module, call, args, kwargs)
+
+
+class Deferred(Tensor):
+    """A tensor whose values a function provides when an operation first needs them.
+
+    Its shape, its dtype and its place in the autograd graph are known from the start.
+
+    Attributes:
+        source: whatever its creator wants to know about it later.
+    """
+
+    source: Any
+    _provide: Callable[[], Tensor] | None
+    _content: Tensor
+    _dispatch_keys: tuple[Any, Any]
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def __new__(cls, like: Tensor, rows: int, provide: Callable[[], Tensor]) -> Deferred:
+        """Returns a tensor like another, but with this size of its first dimension."""
+        shape = (rows, *like.shape[1:])
+        tensor: Deferred = Tensor._make_wrapper_subclass(
+            cls, shape, dtype=like.dtype, device=like.device
+        )
+        tensor._provide = provide
+        tensor._dispatch_keys = (
+            torch._C._dispatch_tls_local_include_set(),
+            torch._C._dispatch_tls_local_exclude_set(),
+        )
+        return tensor
+
+    def filled(self) -> Tensor:
+        """Returns the values, without a graph."""
+        if self._provide is not None:
+            # The operation that needs the values has switched off parts of torch.
+            with torch._C._ForceDispatchKeyGuard(*self._dispatch_keys), torch.no_grad():
+                self._content = self._provide()
+            self._provide = None
+        return self._content
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Runs an operation on the values."""
+        args, kwargs = tree_map_only(Deferred, Deferred.filled, (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+    # These read a tensor's memory without an operation.
+
+    def data_ptr(self) -> int:
+        """Returns the address of the values."""
+        return self.filled().data_ptr()
+
+    def tolist(self) -> Any:
+        """Returns the values as lists."""
+        return self.filled().tolist()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        """Returns the values as an array."""
+        return self.filled().numpy(force=force)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> Any:
+        return repr(self.clone())
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.filled().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+
+class WriteLog(TorchDispatchMode):
+    """Copies some tensors before an operation first writes to them, so that they can be restored.
+
+    Attributes:
+        originals: each written tensor and its earlier values, by the tensor's ID.
+    """
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.originals: dict[int, tuple[Tensor, Tensor]] = {}
+        self._by_storage: dict[int, list[Tensor]] = {}
+        for tensor in tensors:
+            self._by_storage.setdefault(_storage_of(tensor), []).append(tensor)
+        self._by_storage.pop(0, None)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        schema = func._schema
+        if schema.is_mutable:
+            values = (
+                dict(zip((each.name for each in schema.arguments), args, strict=False)) | kwargs
+            )
+            for argument in schema.arguments:
+                if argument.alias_info is not None and argument.alias_info.is_write:
+                    self._keep(flatten(values.get(argument.name))[0])
+        return func(*args, **kwargs)
+
+    def _keep(self, targets: Iterable[Any]) -> None:
+        for target in targets:
+            for tensor in self._by_storage.pop(_storage_of(target), ()):
+                self.originals[id(tensor)] = tensor, tensor.data.clone()
+
+
+def _storage_of(value: Any) -> int:
+    is_plain = type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
+    return int(value.untyped_storage().data_ptr()) if is_plain else 0

@@ -1,0 +1,333 @@
+"""Checks that the parts of a model's call add up to the whole call.
+
+The call runs on all rows, and on two parts of unequal size. The parts must give the whole call's
+outputs and gradient, and change the module in the same way. Dropout and BatchNorm are switched off
+meanwhile. Any other randomness is measured by a second whole call, and allowed for. Since that
+noise could hide a coupling, a third whole call then has the first one's random numbers, and other
+samples beside those of one part.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from enum import Enum
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host
+from thinwire.base.private_apis.module_calls import Call, flatten, forward_hooks
+from thinwire.base.private_apis.torch import eagerly
+from thinwire.script.join_mode.split.at_model.rows import Arguments, Positions, select
+from thinwire.script.join_mode.split.at_model.state import (
+    Changes,
+    generators_of,
+    seeded,
+    without_trace,
+)
+from thinwire.script.join_mode.split.divisors import LossDivisors
+from thinwire.script.join_mode.split.modules import BATCH_NORMS
+from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.sync.state.drift import sample_of
+
+MIN_ROWS = 4
+TOLERANCE = 1e-3
+GPU_TOLERANCE = 0.02
+HALF_TOLERANCE = 0.1
+"""The relative errors that float32 on a CPU, TensorFloat-32, and 16-bit floats can explain."""
+NOISE_FACTOR = 3.0
+"""The parts may be this many times as far from the whole call as a second whole call is."""
+KEPT_COLUMNS = 2048
+"""About this many entries of each row of an output are compared, since logits can be huge."""
+DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
+MIXES_ROWS = "has outputs for a sample that depend on the other samples"
+HOOKS_OF_LIBRARIES = ("torch", "thinwire", "accelerate", "peft", "transformers", "lightning")
+
+
+class Kind(Enum):
+    """How the whole value of an output follows from its parts."""
+
+    ROWS = "it has entries for each row"
+    MEAN = "it is a mean, such as a loss"
+    SUM = "it is a sum"
+    SAME = "it does not depend on the rows"
+
+
+class Layout(NamedTuple):
+    """How a call is split.
+
+    Args:
+        kinds: the kind of each leaf of the outputs.
+        divisors: reads the divisor of each mean among the outputs, by the index of its leaf.
+        is_random: whether the call uses torch's generators.
+    """
+
+    kinds: Sequence[Kind]
+    divisors: dict[int, LossDivisors]
+    is_random: bool
+
+
+class NotAdditive(Exception):
+    """The parts of a call give something else than the whole call. The text says what."""
+
+
+class NotSeparable(NotAdditive):
+    """A call cannot even be made on some of the rows of its arguments."""
+
+
+class _Pass(NamedTuple):
+    """The results of one call, without their graph.
+
+    Args:
+        outputs: the leaves of the outputs, with a sample of each tensor's columns.
+        shapes: the shape of each leaf; () if it is no tensor.
+        weights: the divisor of each scalar among them, by its index.
+        gradients: a sample of the gradient of each scalar, and under -1 that of the other outputs.
+        changes: what the call has done to the module.
+    """
+
+    outputs: list[Any]
+    shapes: list[tuple[int, ...]]
+    weights: dict[int, float]
+    gradients: dict[int, Tensor]
+    changes: Changes
+
+
+def weight_of(divisors: LossDivisors, scalar: Tensor, rows: int, all_rows: int) -> float:
+    """Returns the count over which a scalar is a mean, such as its labels; else its rows."""
+    if scalar.grad_fn is None:
+        return float(rows)
+    return divisors.of_value(LossGraph(scalar), float(scalar.data), rows, all_rows).weight
+
+
+def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
+    """Returns how a call is split, and leaves no trace of its passes.
+
+    Raises:
+        NotAdditive: the call cannot be split.
+    """
+    rows = arguments.rows
+    if rows < MIN_ROWS:
+        raise NotSeparable(f"gets no tensor with at least {MIN_ROWS} rows")
+    for hook in (hook for each in module.modules() for hook in forward_hooks(each)):
+        if getattr(hook, "__module__", "torch").partition(".")[0] not in HOOKS_OF_LIBRARIES:
+            raise NotSeparable("has a forward hook, which would see only a part")
+    first = tuple(range(0, rows, 3))
+    parts = first, tuple(row for row in range(rows) if row % 3)
+    passes = _Passes(module, call, arguments)
+    try:
+        with _without_noise(module), eagerly():
+            whole = passes.run(tuple(range(rows)), seed=0)
+            again = whole
+            among_others = None
+            if passes.is_random:
+                again = passes.run(tuple(range(rows)), seed=1)
+                among_others = passes.run(tuple(row - row % 3 for row in range(rows)), seed=0)
+            results = [passes.run(part, seed) for seed, part in enumerate(parts, 2)]
+    except Exception as error:
+        raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
+    comparison = _Comparison(whole, again, results, parts, _tolerance(module, whole))
+    kinds = comparison.kinds()
+    if among_others is not None:
+        comparison.check_first_part(among_others, kinds)
+    comparison.check_gradients(kinds)
+    comparison.check_changes()
+    # The layers that were switched off are random, too.
+    has_dropout = any(isinstance(each, DROPOUTS) for each in module.modules())
+    return Layout(kinds, passes.divisors, passes.is_random or has_dropout)
+
+
+@contextmanager
+def _without_noise(module: nn.Module) -> Iterator[None]:
+    layers = [m for m in module.modules() if m.training and isinstance(m, DROPOUTS + BATCH_NORMS)]
+    for layer in layers:
+        layer.training = False
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer.training = True
+
+
+def _tolerance(module: nn.Module, whole: _Pass) -> float:
+    if any(isinstance(m, BATCH_NORMS) and m.running_mean is None for m in module.modules()):
+        return math.inf  # Such a layer cannot be switched off.
+    tensors = [*module.parameters(), *filter(torch.is_tensor, whole.outputs)]
+    device = tensors[0].device.type
+    is_half = any(tensor.dtype in (torch.float16, torch.bfloat16) for tensor in tensors)
+    if is_half or torch.is_autocast_enabled(device):
+        return HALF_TOLERANCE
+    return TOLERANCE if device == "cpu" else GPU_TOLERANCE
+
+
+class _Passes:
+    """Runs a call forward and backward on some of its rows.
+
+    Attributes:
+        is_random: whether a pass has used torch's generators.
+        divisors: see `Layout`.
+    """
+
+    def __init__(self, module: nn.Module, call: Call, arguments: Arguments) -> None:
+        self.is_random = False
+        self.divisors: dict[int, LossDivisors] = {}
+        self._module = module
+        self._call = call
+        self._arguments = arguments
+        self._params = [p for p in module.parameters() if p.requires_grad]
+        self._generators = generators_of(self._params[0].device)
+
+    def run(self, positions: Positions, seed: int) -> _Pass:
+        all_rows = self._arguments.rows
+        with seeded(self._generators, seed), without_trace(self._module) as changes:
+            states = [generator.get_state() for generator in self._generators]
+            result = self._arguments.apply(self._call, lambda t: select(t.detach(), positions))
+            pairs = zip(self._generators, states, strict=True)
+            self.is_random |= not all(each.get_state().equal(state) for each, state in pairs)
+            outputs = flatten(result)[0]
+            scalars = {n: t for n, t in enumerate(outputs) if torch.is_tensor(t) and not t.dim()}
+            losses: dict[int, Any] = {n: t for n, t in scalars.items() if t.requires_grad}
+            # A model that returns its loss is trained by it, and its other outputs may be huge.
+            losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
+            gradients = self._gradients(losses)
+        weights = {
+            n: weight_of(self.divisors.setdefault(n, LossDivisors()), t, len(positions), all_rows)
+            for n, t in scalars.items()
+        }
+        shapes = [tuple(each.shape) if torch.is_tensor(each) else () for each in outputs]
+        return _Pass([*map(_sample_of_columns, outputs)], shapes, weights, gradients, changes)
+
+    def _gradients(self, losses: dict[int, Any]) -> dict[int, Tensor]:
+        grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
+        samples = {}
+        # Reentrant checkpoints do not allow this. The outputs must then be evidence enough.
+        with suppress(RuntimeError, TypeError):
+            for index, loss in losses.items():
+                grads = grad(loss, self._params, retain_graph=True, materialize_grads=True)
+                samples[index] = host.floats(sample_of(grads))
+        return samples
+
+
+def _sample_of_columns(output: Any) -> Any:
+    if not torch.is_tensor(output):
+        return output
+    if output.dim() < 2:
+        return output.detach()
+    rows = output.detach().flatten(1)
+    return rows[:, :: rows.size(1) // KEPT_COLUMNS | 1].clone()
+
+
+def _projections(outputs: Sequence[Any], positions: Positions, all_rows: int) -> Iterator[Tensor]:
+    """Yields a sum of each output's entries, with weights that depend on the rows' positions."""
+    for output in outputs:
+        if torch.is_tensor(output) and output.requires_grad and not len(output) % len(positions):
+            rows = output.reshape(len(positions), -1)
+            of_rows = host.floats(positions).add(1).cos().to(rows.device)
+            of_columns = torch.arange(rows.size(1), device=rows.device).cos()
+            yield (rows * of_columns * of_rows[:, None]).sum() / all_rows
+
+
+class _Comparison(NamedTuple):
+    """Compares the passes of `parts` with the whole one. `again` is a second whole pass."""
+
+    whole: _Pass
+    again: _Pass
+    results: Sequence[_Pass]
+    parts: Sequence[Positions]
+    tolerance: float
+
+    def kinds(self) -> list[Kind]:
+        if any(len(result.outputs) != len(self.whole.outputs) for result in self.results):
+            raise NotSeparable("returns a value for each row, instead of a tensor")
+        return [self._kind_of(index) for index in range(len(self.whole.outputs))]
+
+    def _kind_of(self, index: int) -> Kind:
+        whole = self.whole.outputs[index]
+        again = self.again.outputs[index]
+        pieces = [result.outputs[index] for result in self.results]
+        if not torch.is_tensor(whole):
+            if isinstance(whole, int | float) and any(piece != whole for piece in pieces):
+                raise NotAdditive("returns a Python number that depends on the rows")
+            return Kind.SAME
+        if not whole.dim():
+            return self._kind_of_scalar(index)
+        whole_shape = self.whole.shapes[index]
+        part_shapes = [result.shapes[index] for result in self.results]
+        if all(shape == whole_shape for shape in part_shapes):
+            if all(self._is_close(piece, whole, again) for piece in pieces):
+                return Kind.SAME
+            raise NotAdditive("returns a statistic of its rows")
+        per_row = len(whole) // sum(map(len, self.parts))
+        if part_shapes != [(per_row * len(part), *whole_shape[1:]) for part in self.parts]:
+            raise NotSeparable("returns a tensor whose first dimension is not that of its input")
+        for piece, part in zip(pieces, self.parts, strict=True):
+            expected = select(whole, part, per_row), select(again, part, per_row)
+            if whole.is_floating_point() and not self._is_close(piece, *expected):
+                raise NotAdditive(MIXES_ROWS)
+        return Kind.ROWS
+
+    def _kind_of_scalar(self, index: int) -> Kind:
+        whole = self.whole.outputs[index]
+        for kind in (Kind.MEAN, Kind.SUM):
+            values = [result.outputs[index].float() for result in self.results]
+            if self._is_close(self._added(values, index, kind), whole, self.again.outputs[index]):
+                return kind
+        raise NotAdditive("returns a loss that is no mean or sum over single samples")
+
+    def _added(self, values: Sequence[Tensor], index: int, kind: Kind) -> Any:
+        if kind is not Kind.MEAN:
+            return sum(values)
+        weights = [result.weights[index] for result in self.results]
+        terms = (weight * value for weight, value in zip(weights, values, strict=True) if weight)
+        return sum(terms, 0 * values[0].nan_to_num()) / (sum(weights) or 1)
+
+    def check_first_part(self, among_others: _Pass, kinds: Sequence[Kind]) -> None:
+        """Compares the whole pass with one that has its random numbers, and its first part."""
+        for index, kind in enumerate(kinds):
+            whole = self.whole.outputs[index]
+            found = among_others.outputs[index]
+            if not (self.whole.shapes[index] and whole.is_floating_point()):
+                continue
+            if kind is Kind.ROWS and found.shape == whole.shape:
+                per_row = len(whole) // sum(map(len, self.parts))
+                whole = select(whole, self.parts[0], per_row)
+                found = select(found, self.parts[0], per_row)
+            if found.shape != whole.shape or not self._is_close(found, whole, whole):
+                raise NotAdditive(MIXES_ROWS)
+
+    def check_gradients(self, kinds: Sequence[Kind]) -> None:
+        pairs = zip(kinds, self.whole.shapes, strict=True)
+        has_constant = any(kind is Kind.SAME and shape for kind, shape in pairs)
+        for index, whole in self.whole.gradients.items():
+            if index < 0 and has_constant:
+                continue  # Its size may have passed for a number of rows.
+            samples = [result.gradients[index] for result in self.results]
+            total = self._added(samples, index, Kind.ROWS if index < 0 else kinds[index])
+            if not self._is_close(total, whole, self.again.gradients[index], slack=3):
+                raise NotAdditive("has gradients of its parts that do not add up to the batch's")
+
+    def check_changes(self) -> None:
+        for result in self.results:
+            for name in sorted(self.whole.changes.keys() | result.changes.keys()):
+                whole = self.whole.changes.get(name)
+                piece = result.changes.get(name)
+                if torch.is_tensor(whole) and torch.is_tensor(piece):
+                    is_same = whole.shape == piece.shape and self._is_close(piece, whole, whole)
+                else:
+                    is_same = not isinstance(whole, int | float | Tensor) or whole is piece
+                    is_same = is_same or (not torch.is_tensor(whole) and whole == piece)
+                if not is_same:
+                    raise NotAdditive(f"keeps `{name}`, which depends on the samples")
+
+    def _is_close(self, found: Tensor, whole: Tensor, again: Tensor, slack: float = 1) -> bool:
+        """Returns False only if an error is proven. An overflow proves nothing."""
+        whole = whole.detach().float()
+        tolerance = slack * self.tolerance
+        if self.again is not self.whole:  # Two random scalars may be close by chance.
+            tolerance = max(tolerance, HALF_TOLERANCE * (whole.numel() == 1))
+        allowed = tolerance * whole.norm() + NOISE_FACTOR * (again.detach().float() - whole).norm()
+        return not (found.detach().float() - whole).norm() > allowed

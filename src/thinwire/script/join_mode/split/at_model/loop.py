@@ -1,0 +1,521 @@
+"""Reads a training loop's source, to find out whether it could tell a part from a whole batch.
+
+A loop is *blind* if its samples only ever become a loss. That must be known before the first part,
+and for lines that run much later, so it cannot come from watching the script. This module follows
+the batch through the loop's variables, and through the script's own functions. Whatever it does not
+understand counts as looking, which costs only speed.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import re
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from functools import lru_cache
+from types import CodeType, FrameType
+from typing import Any, TypeGuard
+
+from torch import nn
+
+from thinwire.base.callers import package_of
+from thinwire.base.private_apis.python import names_of
+from thinwire.coordination.machine.inputs import is_of_user
+from thinwire.script.join_mode.split.counts import SHOWS
+from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside
+
+OWN_TRAINERS = (*TRAINERS, "keras", "ultralytics")
+"""Packages whose loops divide each metric by the number of samples that they have received."""
+MAX_DEPTH = 4
+SIZES = ("size", "shape", "numel", "nelement", "len")
+REDUCTIONS = frozenset((
+    "sum", "mean", "max", "min", "amax", "amin", "std", "var", "median", "quantile", "norm", "any",
+    "all", "logsumexp", "count_nonzero", "prod",
+))  # fmt: skip
+"""These combine the samples, unless they are given a dimension other than the first."""
+MIXTURES = frozenset(("bincount", "unique", "histc", "cov", "corrcoef", "cdist", "pdist"))
+"""These always combine the samples."""
+_LOSS_FUNCTION = re.compile(r"(?i)loss|criteri|entropy|kl_div|objective")
+_TIME = re.compile(r"(?i)time|elapsed|second|duration|\bdt\b|perf_counter|monotonic")
+_SETTINGS = ("dtype", "device", "ndim", "is_cuda")
+_OPTIONS = ("args", "opt", "cfg")
+"""The usual names of a script's parsed command line."""
+Function = ast.FunctionDef | ast.Module
+
+
+class Taint(IntEnum):
+    """What a value reveals of the batch. Of two combined values, the larger one counts."""
+
+    NONE = 0
+    LOSS = 1
+    """A loss, for which the script gets the whole step's value."""
+    COUNT = 2
+    """The number of samples."""
+    RECORD = 3
+    """A field of the batch as a Python list, such as the samples' IDs."""
+    TOTAL = 4
+    """Another sum or statistic over the samples."""
+    ROWS = 5
+    """A value with an entry for each sample."""
+
+
+class Looks(Exception):
+    """A line can tell a part from a whole batch. The text says which, and how."""
+
+
+def why_loop_looks(has_whole_batches: bool = False) -> str:
+    """Returns how the loop that is beginning a sweep can tell a part from a step; "" if it cannot.
+
+    Args:
+        has_whole_batches: whether its parts are whole micro-batches. Only what it keeps from one
+            batch to the next can then tell.
+    """
+    taint = Taint.ROWS
+    try:
+        for frame in frames_outside(()):
+            if package_of(frame) in OWN_TRAINERS:
+                return ""
+            is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
+            is_wrapper = frame.f_code.co_name in ("__iter__", "__next__") or is_generator
+            if not is_wrapper:
+                taint = _read_frame(frame, taint, has_whole_batches)
+            if taint <= Taint.LOSS:
+                return ""
+    except Looks as looks:
+        return str(looks)
+    return ""
+
+
+def _read_frame(frame: FrameType, source: Taint, has_whole_batches: bool) -> Taint:
+    """Reads the function of a frame whose present line yields `source`. Returns its result's."""
+    code = frame.f_code
+    if (function := _function_of(code)) is None:
+        raise Looks(f"the source of {code.co_filename} cannot be read")
+    reader = _Reader(function, code.co_filename, names_of(frame), 0, has_whole_batches)
+    reader.source = frame.f_lineno, source
+    return reader.read({})
+
+
+def _function_of(code: CodeType) -> Function | None:
+    tree = _parsed("".join(linecache.getlines(code.co_filename)))
+    if tree is None or code.co_name == "<module>":
+        return tree
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
+            first_line = min([node.lineno, *(each.lineno for each in node.decorator_list)])
+            if first_line == code.co_firstlineno:
+                return node
+    return None
+
+
+@lru_cache(32)
+def _parsed(source: str) -> ast.Module | None:
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # Python has reported these when it ran the file.
+        return ast.parse(source) if source else None
+    return None
+
+
+def _changing_names(file: str) -> set[str]:
+    """Returns the variables that a file sets in a loop or a function, and its arguments."""
+    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
+    scopes = (
+        node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
+    )
+    nodes = [node for scope in scopes for node in ast.walk(scope)]
+    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
+    return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
+
+
+class _Reader:
+    """Follows the batch through one function, statement by statement.
+
+    Args:
+        function: the function, or a whole script.
+        file: the name of its file.
+        values: the present values of the names that it sees.
+        depth: the number of calls that have led here.
+        has_whole_batches: see `why_loop_looks`.
+
+    Attributes:
+        source: the line at which a batch enters the function, and the taint of what enters.
+    """
+
+    def __init__(
+        self,
+        function: Function,
+        file: str,
+        values: Mapping[str, Any],
+        depth: int,
+        has_whole_batches: bool,
+    ) -> None:
+        self.source = 0, Taint.NONE
+        self._function = function
+        self._file = file
+        self._values = values
+        self._depth = depth
+        self._has_whole_batches = has_whole_batches
+        self._taints: dict[str, Taint] = {}
+        # The variables that hold a field of the batch as the loader has yielded it.
+        self._fields: set[str] = set()
+        self._inner_functions: dict[str, ast.FunctionDef] = {}
+        self._result = Taint.NONE
+        self._loops: list[ast.stmt] = []
+        self._nodes = [*ast.walk(function)]
+        self._changing_names = _changing_names(file)
+        self._losses = {name for node in self._nodes for name in _backward_roots(node)}
+
+    def read(self, taints: Mapping[str, Taint], fields: Iterable[str] = ()) -> Taint:
+        """Returns the taint of the function's result.
+
+        Args:
+            taints: those of its arguments.
+            fields: the arguments that are fields of the batch.
+
+        Raises:
+            Looks: the function keeps, shows or mixes the samples.
+        """
+        self._taints = {**taints}
+        self._fields = {*fields}
+        self._block(self._function.body)
+        return self._result
+
+    def _looks(self, node: ast.stmt | ast.expr, action: str) -> Looks:
+        return Looks(f"line {node.lineno} of {self._file} {action}")
+
+    # Statements.
+
+    def _block(self, statements: Iterable[ast.stmt]) -> None:
+        for statement in statements:
+            self._statement(statement)
+
+    def _statement(self, node: ast.stmt) -> None:
+        if isinstance(node, ast.For | ast.While):
+            self._loop(node)
+        elif isinstance(node, ast.If):
+            self._branch(node)
+        elif isinstance(node, ast.With):
+            self._block(node.body)
+        elif isinstance(node, ast.Try):
+            handlers = (line for handler in node.handlers for line in handler.body)
+            self._block([*node.body, *handlers, *node.orelse, *node.finalbody])
+        elif isinstance(node, ast.FunctionDef):
+            self._inner_functions[node.name] = node
+        elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                self._assign(target, node.value, node)
+        elif isinstance(node, ast.AugAssign):
+            self._accumulate(node.target, self._taint(node.value), node)
+        elif isinstance(node, ast.Return) and node.value is not None:
+            self._result = max(self._result, self._entering(node, node.value))
+        elif isinstance(node, ast.Expr):
+            self._effect(node)
+        elif not isinstance(node, ast.Assert | ast.Raise | ast.Delete | ast.ClassDef):
+            names = (each.id for each in ast.walk(node) if isinstance(each, ast.Name))
+            if any(self._taints.get(name, Taint.NONE) > Taint.LOSS for name in names):
+                raise self._looks(node, "uses the batch")
+
+    def _loop(self, node: ast.For | ast.While) -> None:
+        self._loops.append(node)
+        for _ in range(2):  # The second pass has what the first has left in variables.
+            if isinstance(node, ast.For):
+                self._bind_items(node.target, node.iter, self._entering(node, node.iter))
+                if node.lineno <= self.source[0] <= (node.iter.end_lineno or 0):
+                    self._fields.update(map(_name_of, ast.walk(node.target)))
+            else:
+                self._test(node.test)
+            self._block(node.body)
+        self._loops.pop()
+        self._block(node.orelse)
+
+    def _bind_items(self, target: ast.expr, items: ast.expr, taint: Taint) -> None:
+        # The counter of `enumerate(loader)` or `zip(range(n), loader)` reveals nothing.
+        calls = [_name_of(each.func) for each in ast.walk(items) if isinstance(each, ast.Call)]
+        has_counter = "enumerate" in calls or calls[:2] == ["zip", "range"]
+        self._bind(target, taint)
+        if has_counter and isinstance(target, ast.Tuple):
+            self._bind(target.elts[0], Taint.NONE)
+
+    def _branch(self, node: ast.If) -> None:
+        if (outcome := self._setting(node.test)) is not None:
+            self._block(node.body if outcome else node.orelse)
+            return
+        self._test(node.test)
+        before = {**self._taints}
+        self._block(node.body)
+        after_body = self._taints
+        self._taints = before
+        self._block(node.orelse)
+        for name, taint in after_body.items():
+            self._taints[name] = max(taint, self._taints.get(name, Taint.NONE))
+
+    def _test(self, test: ast.expr) -> None:
+        if self._taint(test) > Taint.LOSS and not self._has_whole_batches:
+            raise self._looks(test, "decides by the samples of a batch")
+
+    def _setting(self, test: ast.expr) -> bool | None:
+        """Returns the value of a test such as `args.verbose`; None if it may change."""
+        if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And):
+            return False if False in map(self._setting, test.values) else None
+        if self._is_fixed(test):
+            with suppress(TypeError):
+                return bool(eval(ast.unparse(test), {**self._values}))
+        return None
+
+    def _is_fixed(self, node: ast.expr) -> bool:
+        """Returns whether an expression compares only constants, options, and fixed globals."""
+        if isinstance(node, ast.Compare):
+            return all(map(self._is_fixed, [node.left, *node.comparators]))
+        is_option = isinstance(node, ast.Attribute) and _name_of(node.value) in _OPTIONS
+        is_global = isinstance(node, ast.Name) and node.id not in self._changing_names
+        value = self._value_of(node)
+        is_words = isinstance(value, list | tuple) and {*map(type, value)} == {str}
+        is_plain = isinstance(value, bool | str) or is_words
+        return isinstance(node, ast.Constant) or ((is_option or is_global) and is_plain)
+
+    def _assign(self, target: ast.expr, value: ast.expr, node: ast.stmt) -> None:
+        targets = target.elts if isinstance(target, ast.Tuple) else []
+        if isinstance(value, ast.Tuple) and len(value.elts) == len(targets) > 0:
+            taints = [self._entering(node, each) for each in value.elts]
+            for each_target, taint in zip(targets, taints, strict=True):
+                self._bind(each_target, taint)
+            return
+        taint = self._entering(node, value)
+        operands = [value.left, value.right] if isinstance(value, ast.BinOp) else []
+        if isinstance(target, ast.Name) and target.id in map(_name_of, operands):
+            self._accumulate(target, taint, node)
+        else:
+            self._bind(target, taint)
+
+    def _bind(self, target: ast.expr, taint: Taint) -> None:
+        if isinstance(target, ast.Name):
+            self._fields.discard(target.id)
+            is_loss = target.id in self._losses or (taint == Taint.TOTAL and "loss" in target.id)
+            self._taints[target.id] = min(taint, Taint.LOSS) if is_loss else taint
+        elif isinstance(target, ast.Tuple | ast.List):
+            for each in target.elts:
+                self._bind(each, taint)
+        elif isinstance(target, ast.Starred):
+            self._bind(target.value, taint)
+        elif isinstance(target, ast.Attribute | ast.Subscript):
+            # Writing into the batch itself, as in `batch["x"] = ...`, keeps nothing.
+            owner = self._taint(target.value)
+            index = self._taint(target.slice) if isinstance(target, ast.Subscript) else Taint.NONE
+            is_kept = owner < Taint.ROWS and _name_of(target) != "grad"
+            if is_kept and max(taint, index) > Taint.LOSS:
+                raise self._looks(target, "keeps something of the samples")
+
+    def _accumulate(self, target: ast.expr, taint: Taint, node: ast.stmt) -> None:
+        name = target.id if isinstance(target, ast.Name) else ""
+        lasts = not name or not self._is_set_in_loop(name, node)
+        is_harmless = name in self._losses or (taint == Taint.COUNT and self._is_throughput(name))
+        if name and lasts and taint > Taint.LOSS:
+            if not is_harmless:
+                raise self._looks(node, "adds up something of the samples")
+            return
+        self._bind(target, max(taint, self._taints.get(name, Taint.NONE)))
+
+    def _is_set_in_loop(self, name: str, before: ast.stmt) -> bool:
+        """Returns whether a variable starts anew for each batch, before a statement."""
+        line = self.source[0]
+        with_batch = [loop for loop in self._loops if loop.lineno <= line <= (loop.end_lineno or 0)]
+        scope = with_batch[-1] if with_batch else self._function
+        names = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
+        stores = (each for each in names if each.id == name and isinstance(each.ctx, ast.Store))
+        is_argument = not with_batch and name in self._taints
+        return is_argument or any(store.lineno < before.lineno for store in stores)
+
+    def _is_throughput(self, name: str) -> bool:
+        """Returns whether a variable is only ever divided by a time."""
+        reads = [n for n in self._nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Load)]
+        rates = [node.left for node in self._nodes if _is_rate(node)]
+        own_reads = [read for read in reads if read.id == name]
+        return bool(own_reads) and all(read in rates for read in own_reads)
+
+    def _effect(self, node: ast.Expr) -> None:
+        """Reads a statement whose value is dropped, and which therefore has another effect."""
+        call = node.value
+        if not isinstance(call, ast.Call):
+            self._result = max(self._result, self._taint(call))  # It may be a `yield`.
+            return
+        name = _name_of(call.func)
+        taint = self._entering(node, call)
+        is_followed = name in self._inner_functions or self._script_function(call.func) is not None
+        # A closure for `optimizer.step` may hold the backward pass.
+        if is_followed or any("backward" in _name_of(each) for each in ast.walk(call)):
+            return
+        owner = self._taint(call.func)
+        given = max(map(self._taint, _operands(call)), default=Taint.NONE)
+        # A count may weight a mean, as in `meter.update(loss, len(x))`, or set a pause.
+        limit = Taint.COUNT
+        if name in ("append", "extend") or SHOWS.search(name):
+            # A log of the samples that this machine has received is true as it stands.
+            products = (each for each in ast.walk(call) if isinstance(each, ast.BinOp))
+            has_figure = Taint.COUNT in map(self._taint, products) and not self._has_whole_batches
+            limit = Taint.LOSS if has_figure else Taint.RECORD
+        if owner < Taint.ROWS and given > limit and taint > Taint.LOSS:
+            raise self._looks(node, "passes on something of the samples")
+
+    # Expressions.
+
+    def _entering(self, statement: ast.stmt, value: ast.expr) -> Taint:
+        """Returns the taint of a statement's value, through which the batch may enter."""
+        line, taint = self.source
+        has_source = statement.lineno <= line <= (value.end_lineno or 0)
+        return taint if has_source else self._taint(value)
+
+    def _taint(self, node: ast.AST) -> Taint:
+        if isinstance(node, ast.Name):
+            return self._taints.get(node.id, Taint.NONE)
+        if isinstance(node, ast.Call):
+            return self._taint_of_call(node)
+        if isinstance(node, ast.Attribute):
+            return _taint_of_field(self._taint(node.value), node.attr)
+        if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+            return _taint_of_field(self._taint(node.value), str(node.slice.value))
+        if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.Is | ast.IsNot | ast.In):
+            return Taint.NONE  # Such a test asks for the structure of a batch.
+        if isinstance(node, ast.NamedExpr):
+            self._bind(node.target, self._taint(node.value))
+        if isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp):
+            for loop in node.generators:
+                self._bind_items(loop.target, loop.iter, self._taint(loop.iter))
+        taints = [*map(self._taint, ast.iter_child_nodes(node))]
+        if _is_rate(node) and max(taints) == Taint.COUNT:
+            return Taint.NONE
+        if isinstance(node, ast.BinOp):
+            self._check_unmixed(node, taints)
+        return max(taints, default=Taint.NONE)
+
+    def _taint_of_call(self, call: ast.Call) -> Taint:
+        name = _name_of(call.func)
+        owner = self._taint(call.func.value) if isinstance(call.func, ast.Attribute) else Taint.NONE
+        taints = [owner, *map(self._taint, _operands(call))]
+        taint = max(taints)
+        if name in ("isinstance", "type", "hasattr", "is_tensor", "keys", "dim"):
+            return Taint.NONE
+        if (followed := self._follow(call, taint)) is not None:
+            return followed
+        self._check_unmixed(call, taints)
+        if taint < Taint.ROWS:
+            return taint
+        if name == "item" and isinstance(call.func, ast.Attribute):
+            return Taint.LOSS if "loss" in _name_of(call.func.value) else Taint.TOTAL
+        if name == "tolist" and self._is_field(call.func):
+            return Taint.RECORD
+        if name in SIZES:
+            return Taint.COUNT
+        if name in MIXTURES or (name in REDUCTIONS and _reduces_rows(call, owner == Taint.ROWS)):
+            return Taint.TOTAL
+        is_reduced = "reduction='none'" not in ast.unparse(call)
+        is_reduced &= getattr(self._value_of(call.func), "reduction", "") != "none"
+        return Taint.LOSS if _LOSS_FUNCTION.search(name) and is_reduced else taint
+
+    def _is_field(self, node: ast.expr) -> bool:
+        while isinstance(node, ast.Attribute | ast.Subscript | ast.Starred):
+            node = node.value
+        return isinstance(node, ast.Name) and node.id in self._fields
+
+    def _check_unmixed(self, node: ast.expr, taints: Sequence[Taint]) -> None:
+        if Taint.TOTAL in taints and Taint.ROWS in taints and not self._has_whole_batches:
+            raise self._looks(node, "treats each sample by a statistic of its batch")
+
+    # The script's own functions.
+
+    def _follow(self, call: ast.Call, taint: Taint) -> Taint | None:
+        """Reads the function that a call runs, if the script has it. Returns its result's taint."""
+        function: Function | None = self._inner_functions.get(_name_of(call.func))
+        file = self._file
+        values = self._values
+        taints = {**self._taints}
+        bound = 0
+        if function is None and taint == Taint.ROWS:
+            if (target := self._script_function(call.func)) is None:
+                return None
+            plain = getattr(target, "__func__", target)
+            function = _function_of(plain.__code__)
+            file = plain.__code__.co_filename
+            values = {**plain.__globals__, **inspect.getclosurevars(plain).nonlocals}
+            values["self"] = getattr(target, "__self__", None)
+            taints = {}
+            bound = int(plain is not target)
+        if not isinstance(function, ast.FunctionDef):
+            return None
+        if self._depth >= MAX_DEPTH:
+            raise self._looks(call, "passes the batch through too many functions")
+        names = [each.arg for each in (*function.args.posonlyargs, *function.args.args)][bound:]
+        given = dict(zip(names, call.args, strict=False)) | {k.arg: k.value for k in call.keywords}
+        if None in given or len(call.args) > len(names) or ast.Starred in map(type, call.args):
+            every = (each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg))
+            filled = [name for name in every if name != "self"]
+            taints |= dict.fromkeys(filled, taint)
+            others = (each for each in _operands(call) if not self._is_field(each))
+            fields = [] if any(map(self._taint, others)) else filled
+        else:
+            taints |= {str(name): self._taint(value) for name, value in given.items()}
+            fields = [str(name) for name, value in given.items() if self._is_field(value)]
+            values = {**values, **{str(n): self._value_of(value) for n, value in given.items()}}
+        reader = _Reader(function, file, values, self._depth + 1, self._has_whole_batches)
+        return reader.read(taints, fields)
+
+    def _script_function(self, node: ast.expr) -> Any:
+        """Returns the function or method of the script that a name stands for; None for others."""
+        target = self._value_of(node)
+        # check.py runs the models. A module without weights, such as a loss, is a function.
+        if isinstance(target, nn.Module) and not any(p.requires_grad for p in target.parameters()):
+            target = target.forward
+        code = getattr(target, "__code__", None) if inspect.isroutine(target) else None
+        return target if code is not None and is_of_user(code.co_filename) else None
+
+    def _value_of(self, node: ast.expr) -> Any:
+        if isinstance(node, ast.Name):
+            return self._values.get(node.id)
+        if isinstance(node, ast.Attribute) and (owner := self._value_of(node.value)) is not None:
+            with suppress(Exception):
+                is_property = isinstance(getattr(type(owner), node.attr, None), property)
+                return None if is_property else getattr(owner, node.attr)
+        return None
+
+
+def _name_of(node: ast.AST) -> str:
+    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
+
+
+def _is_rate(node: ast.AST) -> TypeGuard[ast.BinOp]:
+    """Returns whether a node divides by a time."""
+    if not (isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div)):
+        return False
+    return bool(_TIME.search(ast.unparse(node.right)))
+
+
+def _operands(call: ast.Call) -> list[ast.expr]:
+    return [*call.args, *(keyword.value for keyword in call.keywords)]
+
+
+def _taint_of_field(owner: Taint, name: str) -> Taint:
+    if name in _SETTINGS:
+        return Taint.NONE
+    if owner == Taint.ROWS and name == "loss":
+        return Taint.LOSS
+    return Taint.COUNT if owner == Taint.ROWS and name in SIZES else owner
+
+
+def _reduces_rows(call: ast.Call, is_method: bool) -> bool:
+    """Returns whether a reduction has no dimension, or the first."""
+    keywords = (keyword.value for keyword in call.keywords if keyword.arg in ("dim", "axis"))
+    dimension = next(keywords, None) or next(iter(call.args[0 if is_method else 1 :]), None)
+    return dimension is None or ast.unparse(dimension) == "0"
+
+
+def _backward_roots(node: ast.AST) -> list[str]:
+    """Returns the variables in the loss, if a node is a backward pass."""
+    if not (isinstance(node, ast.Call) and "backward" in _name_of(node.func)):
+        return []
+    names = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
+    in_calls = {n for c in ast.walk(node) if isinstance(c, ast.Call) and c is not node
+                and _name_of(c.func) != "scale" for n in ast.walk(c)}  # fmt: skip
+    return [name.id for name in names if name not in in_calls]

@@ -1,0 +1,86 @@
+"""Undoes what a forward pass does to a module and to the random generators."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base.private_apis.module_calls import WriteLog
+from thinwire.base.private_apis.torch import own_buffers, own_parameters
+from thinwire.script.join_mode.watch.generators import host_states, set_host_states
+
+Changes = dict[str, Any]
+"""The new value of each attribute, buffer and parameter that a pass has changed, by its name."""
+
+
+@contextmanager
+def unchanged(module: nn.Module) -> Iterator[Changes]:
+    """Restores a module and its submodules after a block, and then fills in what had changed."""
+    tables = [
+        (f"{prefix}.".lstrip("."), table, {**table})
+        for prefix, each in module.named_modules()
+        for table in (vars(each), own_buffers(each), own_parameters(each))
+    ]
+    values = {f"{prefix}{name}": v for prefix, _, saved in tables for name, v in saved.items()}
+    tensors = {name: (value, value.data) for name, value in values.items() if _is_plain(value)}
+    lists = {name: (value, [*value]) for name, value in values.items() if type(value) is list}
+    changes: Changes = {}
+    log = WriteLog(tensor for tensor, _ in tensors.values())
+    try:
+        with log:
+            yield changes
+    finally:
+        for name, (tensor, data) in tensors.items():
+            if id(tensor) in log.originals or tensor.data_ptr() != data.data_ptr():
+                changes[name] = tensor.detach().clone()
+                tensor.data = data
+        for tensor, original in log.originals.values():
+            tensor.data.copy_(original)
+        for name, (items, saved_items) in lists.items():
+            if len(items) != len(saved_items):
+                changes[name] = items[-1] if items else None
+            items[:] = saved_items
+        for prefix, table, saved in tables:
+            new = {n: value for n, value in table.items() if saved.get(n, changes) is not value}
+            changes.update({f"{prefix}{name}": value for name, value in new.items()})
+            table.clear()
+            table.update(saved)
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
+
+
+def generators_of(device: torch.device) -> list[torch.Generator]:
+    """Returns torch's default generators for a model on a device."""
+    if device.type == "cuda":
+        return [torch.default_generator, torch.cuda.default_generators[device.index]]
+    return [torch.default_generator]
+
+
+@contextmanager
+def seeded(generators: Sequence[torch.Generator], seed: int) -> Iterator[None]:
+    """Seeds some generators for a block, and restores them afterwards."""
+    states = [generator.get_state() for generator in generators]
+    for generator in generators:
+        generator.manual_seed(seed)
+    try:
+        yield
+    finally:
+        for generator, state in zip(generators, states, strict=True):
+            generator.set_state(state)
+
+
+@contextmanager
+def without_trace(module: nn.Module) -> Iterator[Changes]:
+    """Like `unchanged`, and also restores the generators of Python, NumPy and torch's CPU."""
+    states = host_states()
+    try:
+        with unchanged(module) as changes:
+            yield changes
+    finally:
+        set_host_states(states)

@@ -1,0 +1,154 @@
+"""Split calls give each machine whole outputs, and their mean gradient is one machine's."""
+
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from threading import Barrier
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from thinwire.script.join_mode.split.at_model.call import Shares, SplitCall
+from thinwire.script.join_mode.split.at_model.check import check_call
+from thinwire.script.join_mode.split.at_model.rows import Arguments
+
+ROWS = {0: (0, 2, 3, 5, 6, 8), 1: (1, 4, 7)}
+X = torch.randn(9, 5, generator=torch.Generator().manual_seed(0))
+Y = torch.tensor([0, -100, 1, 2, -100, 0, 1, 2, -100])
+
+
+class WithLoss(nn.Linear):
+    def forward(self, x, y):
+        logits = super().forward(x)
+        return logits, F.cross_entropy(logits, y)
+
+
+def new_models():
+    torch.manual_seed(0)
+    return nn.ModuleList([nn.Linear(5, 5), WithLoss(5, 3), nn.Linear(5, 1, bias=False)])
+
+
+def contrastive(call, models):
+    scores = call(models[0], X) @ call(models[0], -X.flip(1)).T
+    return F.cross_entropy(scores * models[2].weight.sum(), torch.arange(9))
+
+
+def loss_inside(call, models):
+    return call(models[1], X, Y)[1]
+
+
+def two_models(call, models):
+    logits, loss = call(models[1], call(models[0], X), Y)
+    return loss + logits.softmax(0).square().sum()
+
+
+def in_place(call, models):
+    hidden = call(models[0], X)
+    hidden /= 3
+    hidden[:, 0] = 0
+    return hidden.view(-1).cumsum(0).square().mean() + len(hidden.tolist())
+
+
+class Link:
+    """Carries the notes of two threads, or loses all of them."""
+
+    def __init__(self, is_up):
+        self.is_up = is_up
+        self.notes = {}
+        self.sent = 0
+        self.barrier = Barrier(2, timeout=30)
+
+
+class Machine:
+    is_behind = False
+    inside_call = nullcontext
+
+    def __init__(self, number, link, layouts):
+        self.number = number
+        self.models = new_models()
+        self.fraction = len(ROWS[number]) / 9
+        self.calls = []
+        self._link = link
+        self._layouts = layouts
+
+    def swap(self, note):
+        link = self._link
+        if not link.is_up:
+            return {}
+        link.notes[self.number] = note
+        link.sent += 1
+        link.barrier.wait()
+        notes = {1 - self.number: link.notes[1 - self.number]}
+        link.barrier.wait()
+        return notes
+
+    def compare_generators(self, checksums):
+        assert set(checksums.values()) == {0}
+
+    def call(self, module, *args):
+        shares = Shares(self.number, ROWS, ROWS[self.number], self.fraction, len(self.calls))
+        layout = self._layouts[type(module)]
+        self.calls.append(SplitCall(module, module, Arguments(args, {}), layout, shares, self, 0))
+        return self.calls[-1].run()
+
+    def step(self, job):
+        loss = job(self.call, self.models)
+        loss.backward()
+        return loss.item()
+
+
+def gradient_of(models):
+    grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in models.parameters()]
+    return nn.utils.parameters_to_vector(grads)
+
+
+def whole_step(job):
+    models = new_models()
+    loss = job(lambda module, *args: module(*args), models)
+    loss.backward()
+    return loss.item(), gradient_of(models)
+
+
+def two_machines(link):
+    plain, with_loss, _ = copy.deepcopy(new_models())
+    layouts = {
+        nn.Linear: check_call(plain, plain, Arguments((X,), {})),
+        WithLoss: check_call(with_loss, with_loss, Arguments((X, Y), {})),
+    }
+    return [Machine(number, link, layouts) for number in ROWS]
+
+
+@pytest.mark.parametrize(
+    ("job", "notes"), [(contrastive, 2), (loss_inside, 1), (two_models, 2), (in_place, 1)]
+)
+def test_unequal_parts_add_up_and_unused_outputs_are_not_sent(job, notes):
+    link = Link(is_up=True)
+    machines = two_machines(link)
+    with ThreadPoolExecutor(2) as pool:
+        losses = list(pool.map(lambda machine: machine.step(job), machines))
+    loss, gradient = whole_step(job)
+    assert losses == pytest.approx([loss, loss])
+    mean = sum(machine.fraction * gradient_of(machine.models) for machine in machines)
+    torch.testing.assert_close(mean, gradient)
+    assert link.sent == 2 * notes
+
+
+@pytest.mark.parametrize("job", [contrastive, loss_inside, two_models, in_place])
+def test_a_survivor_computes_the_rows_of_a_dead_machine(job):
+    survivor = two_machines(Link(is_up=False))[0]
+    loss, gradient = whole_step(job)
+    assert survivor.step(job) == pytest.approx(loss)
+    for call in survivor.calls:
+        call.add_gradients({0: 1 - 1 / survivor.fraction, 1: 1}, [*survivor.models.parameters()])
+    torch.testing.assert_close(gradient_of(survivor.models), gradient)
+
+
+def test_missing_rows_are_computed_in_the_precision_of_their_call():
+    survivor = two_machines(Link(is_up=False))[0]
+    with torch.autocast("cpu"):
+        found = survivor.call(survivor.models[0], X)
+        expected = survivor.models[0](X)
+    assert found.dtype == torch.bfloat16
+    assert torch.equal(found + 0, expected)

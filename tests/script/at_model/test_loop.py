@@ -1,0 +1,95 @@
+"""The source of a loop shows whether it could tell a part from a whole batch."""
+
+import linecache
+from argparse import Namespace
+
+import pytest
+
+from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
+
+SCRIPT = """
+def keep(values):
+    kept.append(values)
+
+def loss_of(x, y):
+    return F.cross_entropy(model(x), y)
+
+def train():
+    total = seen = 0
+    for step, (x, y) in enumerate(loader):
+        out = model(x.to(device).view(x.size(0), -1))
+        loss = F.cross_entropy(out, y)
+        {}
+        loss.backward()
+        optimizer.step()
+train()
+"""
+BLIND = [
+    "pass",
+    "total += loss.item()",
+    "print(step, loss.item())",
+    "if torch.isnan(loss): continue",
+    "loss = loss_of(x, y) / accumulation",
+    "loss += 0.1 * out.square().mean()",
+    "meter.update(loss.item(), x.size(0))",
+    "print(len(x) / (time.time() - start))",
+    "seen += len(x); print(seen / elapsed)",
+    "if args.save_images and step: save_image(x)",
+    "print(len(x), y.tolist()); keep(y.tolist())",
+    "if MODE == 'debug': keep(out)",
+    "optimizer.step(lambda: loss_of(x, y).backward())",
+    "x = x + 0.1 * torch.randn_like(x)",
+]
+KEEPS = [
+    "total += loss.item() * len(x)",
+    "total += (out.argmax(1) == y).sum().item()",
+    "total = total + (out.argmax(1) == y).sum()",
+    "seen += x.numel(); rate = schedule(seen)",
+    "targets[y] = out.detach()",
+    "predictions.extend(out.argmax(1).tolist())",
+    "metric.update(out, y)",
+    "if MODE != 'debug': metric.update(out, y)",
+    "if step == 500: metric.update(out, y)",
+    "frequencies.update(y.tolist())",
+    "y = out.argmax(1); print(y.tolist())",
+    "keep(out.detach())",
+]
+WITHIN_A_BATCH = [
+    "if len(x) < 32: continue",
+    "loss = F.cross_entropy(out, y, weight=1 / y.bincount())",
+    "loss = F.cross_entropy(out - out.mean(0), y)",
+    "print(step * len(x))",
+]
+
+
+def reason_for(line, file, **options):
+    class Loader:
+        def __iter__(self):
+            self.reason = why_loop_looks(**options)
+            return iter(())
+
+    loader = Loader()
+    file.write_text(SCRIPT.format(line))
+    linecache.checkcache(str(file))
+    names = {"loader": loader, "args": Namespace(save_images=False), "MODE": "train"}
+    names["__name__"] = "__main__"
+    exec(compile(file.read_text(), str(file), "exec"), names)
+    return loader.reason
+
+
+@pytest.mark.parametrize("line", BLIND)
+def test_a_loop_whose_samples_only_become_a_loss_is_blind(line, tmp_path):
+    assert reason_for(line, tmp_path / "train.py") == ""
+
+
+@pytest.mark.parametrize("line", KEEPS + WITHIN_A_BATCH)
+def test_the_line_that_looks_is_named(line, tmp_path):
+    file = tmp_path / "train.py"
+    number = 3 if line.startswith("keep") else 13
+    assert reason_for(line, file).startswith(f"line {number} of {file} ")
+
+
+@pytest.mark.parametrize("line", KEEPS + WITHIN_A_BATCH)
+def test_whole_micro_batches_show_only_in_what_is_kept(line, tmp_path):
+    reason = reason_for(line, tmp_path / "train.py", has_whole_batches=True)
+    assert bool(reason) == (line in KEEPS)

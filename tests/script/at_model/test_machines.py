@@ -1,0 +1,69 @@
+"""A loop that looks at its batch gives one machine's figures and weights on real machines."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.cli.test_run_join import kill_group, line_with
+from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
+
+pytestmark = pytest.mark.network
+AT_MODEL = r"split the \d+ rows of each call of the model, since line \d+ of \S*train.py"
+
+
+@pytest.fixture
+def looking(run):  # noqa: F811
+    Path("looks").touch()
+    return run
+
+
+def hits_in(output):
+    return [int(hits) for hits in re.findall(r"hits (\d+)", output)]
+
+
+@pytest.mark.in_ci("plain")
+@pytest.mark.parametrize("style", ["plain", "by_hand", "accelerate"])
+def test_unequal_machines_print_the_figures_of_one(looking, style):
+    looking.style = style
+    outputs, logs = looking.together("--speed 2", "--speed 1")
+    assert re.search(AT_MODEL, " ".join(logs[0].split())), logs
+    assert warnings_in(logs) == set(), logs
+    assert looking.distance(0, 1) < 0.02
+    alone = hits_in(subprocess.check_output(looking.command("alone"), text=True))
+    assert hits_in(outputs[0]) == pytest.approx(alone, abs=1)
+
+
+def test_a_death_costs_no_samples(looking):
+    looking.monkeypatch.setenv("MEET", "2")
+    looking.steps = 24
+    Path("held").touch()
+    first = looking.listen("--machines 2 --speed 1")
+    second = looking.join("--speed 1")
+    for _ in range(8):
+        line_with("hits", second.stdout)
+    kill_group(second.pid)
+    Path("held").unlink()
+    ended(first)
+    assert looking.distance(0) < 0.003
+
+
+@pytest.mark.exhaustive
+def test_a_batch_that_one_machine_skips_leaves_one_model(looking):
+    looking.style = "fails_amid_accumulation"
+    _, logs = looking.together("--speed 1", "--speed 1")
+    assert warnings_in(logs) == {"machines-differ"}, logs
+    assert looking.distance(0, 1) < 0.2
+
+
+@pytest.mark.parametrize(
+    ("option", "warning"), [("", "whole-steps"), ("--batch split", "inexact-split")]
+)
+def test_several_ranks_see_parts_only_if_the_user_accepts_that(looking, option, warning):
+    looking.style = "ranks"
+    looking.steps = 12
+    _, logs = looking.together(f"--speed 1 {option}", f"--speed 1 {option}")
+    assert warning in warnings_in(logs), logs
+    assert re.search(r"line \d+ of \S*train.py passes on", " ".join(logs[0].split())), logs
+    assert looking.distance(0, 1) < 0.02
