@@ -361,8 +361,7 @@ class Supervisor:
         if self._choice.is_open:  # A new experiment may still replace this run.
             return
         if not self._channel.is_stopping():  # Otherwise the user is stopping all machines.
-            # A heartbeat that was there before this machine started tells of an earlier command.
-            new = {m: hb for m, hb in heartbeats.items() if not self._was_there_first(m)}
+            new = {m: hb for m, hb in heartbeats.items() if not self._is_old(m, hb)}
             self._peer_log.log_stops(new)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)
@@ -374,8 +373,11 @@ class Supervisor:
             self._read_all_at = now
         self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
 
-    def _was_there_first(self, machine: int) -> bool:
-        return self._registry.seen[machine].first_seen_at is None
+    def _is_old(self, machine: int, heartbeat: Heartbeat) -> bool:
+        """Returns whether a heartbeat tells of an earlier command."""
+        # The machines of --hosts all start anew, however briefly they were away.
+        is_past = bool(heartbeat.name) or self._system.time() - heartbeat.time > SILENCE_TIMEOUT
+        return is_past and self._registry.seen[machine].first_seen_at is None
 
     def _follow_store_move(self) -> None:
         """Copies a pending stop request into a store that has just taken over the run."""
@@ -405,12 +407,10 @@ class Supervisor:
         for machine, heartbeat in heartbeats.items():
             if machine == self._machine:
                 continue
-            # The machines of --hosts all start anew, however briefly they were away.
-            is_past = bool(heartbeat.name) or self._system.time() - heartbeat.time > SILENCE_TIMEOUT
             peers[machine] = Peer(
                 state=heartbeat.state,
                 incarnation=heartbeat.incarnation,
-                is_old=is_past and self._was_there_first(machine),
+                is_old=self._is_old(machine, heartbeat),
                 first_step=heartbeat.first_step,
                 holds=tuple(heartbeat.holds),
                 has_rounds=heartbeat.has_rounds,
