@@ -24,7 +24,7 @@ from bench.stored import Row
 from thinwire.base.units import format_size
 
 MEGABITS = 20
-EPOCHS = 4
+EPOCHS = 3
 METHODS = {
     "DDP": "black",
     "qsparse_local_sgd": "#d55e00",

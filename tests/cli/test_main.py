@@ -81,6 +81,8 @@ def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run
     assert common == [
         "--hosts",
         "--send",
+        "--env",
+        "--dry-run",
         "--listen",
         "--join",
         "--machines",

@@ -121,3 +121,9 @@ def key_of_run(own: str | Path | None = None) -> str | Path | None:
             "same key, or leave one out"
         )
     return own
+
+
+def shape_of_job() -> tuple[int, int]:
+    """Returns the number of machines in torchrun's job, and the ranks of each."""
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return int(os.environ.get("WORLD_SIZE", "1")) // ranks, ranks

@@ -11,7 +11,13 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from thinwire.base.command import ON_ROUNDS, command_options, job_of_hosts, starting_loader_worker
+from thinwire.base.command import (
+    ON_ROUNDS,
+    command_options,
+    job_of_hosts,
+    shape_of_job,
+    starting_loader_worker,
+)
 from thinwire.script.ddp_mode import takeover
 
 
@@ -101,7 +107,7 @@ def in_lightning(module: Any) -> None:
     from thinwire.script.libraries import lightning
 
     if job_of_hosts():
-        lightning.span_machines(module)
+        lightning.span_machines(module, *shape_of_job())
     if job_of_hosts() != "hook":
         lightning.install(module)
 

@@ -188,7 +188,7 @@ def test_what_is_readable_is_drawn_beside_what_is_not(page: Path, tmp_path: Path
             ("none.jsonl", "-o", "r.pdf"),
             "r.pdf: the name must end in .html (a page) or .png (a picture)",
         ),
-        ((), "Missing argument"),
+        ((), "no folders here are named thinwire-run-PORT"),
     ],
 )
 def test_bad_input_is_one_sentence(

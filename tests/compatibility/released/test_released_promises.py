@@ -60,6 +60,7 @@ CORRECTED = (
 """The archive expects the loss of the earlier 2-bit scale, 0.433. That scale shrank the gradient,
 so SGD fell behind. The loss is compared with `LOSS_OF_16_BITS` instead."""
 LOSS_OF_16_BITS = 0.3944
+LOSS_OF_EARLIER_SCALE = 0.4328736
 
 
 @pytest.mark.slow
@@ -74,10 +75,14 @@ def test_every_sample_in_the_archive_of_releases_opens() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
-def test_a_released_state_of_the_hook_continues_to_the_loss_of_exact_gradients() -> None:
+def test_a_released_state_of_the_hook_continues_to_the_right_loss() -> None:
     states = sorted(CHECK.parent.glob("*/hook/last.pt"))
     assert states
     for state in states:
         command = [forked.python(), CHECK.with_name("hook.py"), state]
         _, loss = json.loads(subprocess.check_output(command, timeout=200).splitlines()[-1])
-        assert loss == pytest.approx(LOSS_OF_16_BITS, rel=0.02)
+        released_loss = json.loads(state.with_name("expected.json").read_text())[1]
+        if released_loss == pytest.approx(LOSS_OF_EARLIER_SCALE):
+            assert loss == pytest.approx(LOSS_OF_16_BITS, rel=0.02)
+        else:
+            assert loss == pytest.approx(released_loss, rel=1e-4)

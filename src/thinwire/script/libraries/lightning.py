@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from functools import cache, partial, wraps
 from importlib import import_module
@@ -40,10 +39,8 @@ def install(module: Any) -> None:
         _patch_metrics(module.Trainer)
 
 
-def span_machines(module: Any) -> None:
+def span_machines(module: Any, machines: int, ranks: int) -> None:
     """Makes each `Trainer` use all ranks of a job, which its script cannot know of."""
-    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    machines = int(os.environ.get("WORLD_SIZE", "1")) // ranks
 
     @patch(module.Trainer, "__init__")
     def init(original: Call, trainer: Any, /, **kwargs: Any) -> None:

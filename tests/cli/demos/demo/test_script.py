@@ -29,7 +29,8 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsy
     script.demo_lan(epochs=2, link="1gbit")
     out = capsys.readouterr().out
     print(out)
-    rows = re.findall(r"^(?:one|two).{21} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", out, re.MULTILINE)
+    table = re.sub(r"(\S+) kB", lambda size: f"{float(size[1]) / 1000} MB", out)
+    rows = re.findall(r"(?m)^(?:one|two).{21} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", table)
     alone, joined, ddp, qsparse, qprsgd, free = ([float(n or 0) for n in row] for row in rows)
     assert free[2:] == ddp[2:]
     assert qsparse[3] < qprsgd[3] < ddp[3] / 10
