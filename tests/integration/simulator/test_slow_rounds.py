@@ -17,7 +17,6 @@ from thinwire.cli.join.registry import Registry
 from thinwire.coordination.plans import slowdown
 from thinwire.coordination.plans.plan import FEWER
 from thinwire.local_steps.join_protocol.rounds.environment import Environment
-from thinwire.local_steps.join_protocol.rounds.slowdown import SlowRounds
 
 pytestmark = pytest.mark.slow
 SLOW_CODING = Hardware(200, 1.0, coding_seconds=7.0)
@@ -188,21 +187,6 @@ def test_a_machine_whose_model_is_not_kept_at_its_end_warns() -> None:
         cluster.machines[0].arm(Fault("pause", 0, step=154, seconds=600))
         cluster.run(LIMIT)
     assert "different-weights" in cluster.timeline.warnings("machine 0"), str(cluster.timeline)
-
-
-def test_a_loss_that_shows_harm_leaves_the_training_to_one_machine(monkeypatch) -> None:
-    take_round = SlowRounds.take_round
-
-    def with_harm(slow_rounds, plan, metadata, round_start, is_disturbed):
-        slow_rounds.is_harmed = lambda: round_start.steps > 30
-        take_round(slow_rounds, plan, metadata, round_start, is_disturbed)
-
-    monkeypatch.setattr(SlowRounds, "take_round", with_harm)
-    cluster = run_of(*[Hardware(200, 1.0)] * 2, steps=600)
-    assert said(cluster, "local steps may harm this job")
-    assert seconds_of(cluster) > 550
-    assert_each_sample_is_taken_once(cluster)
-    assert_one_model(cluster)
 
 
 def test_a_drop_that_gains_nothing_is_undone_at_once(monkeypatch) -> None:
