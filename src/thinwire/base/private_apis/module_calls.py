@@ -114,7 +114,7 @@ class Deferred(Tensor):
         """Returns the values as an array."""
         return self.filled().numpy(force=force)
 
-    def __repr__(self, *, tensor_contents: Any = None) -> Any:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return repr(self.clone())
 
     def __reduce_ex__(self, protocol: Any) -> Any:
