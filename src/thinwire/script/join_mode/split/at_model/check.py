@@ -32,7 +32,6 @@ from thinwire.script.join_mode.split.at_model.state import (
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
 from thinwire.script.join_mode.split.terms import LossGraph
-from thinwire.sync.state.drift import sample_of
 
 MIN_ROWS = 4
 TOLERANCE = 1e-3
@@ -43,6 +42,8 @@ NOISE_FACTOR = 3.0
 """The parts may be this many times as far from the whole call as a second whole call is."""
 KEPT_COLUMNS = 2048
 """About this many entries of each row of an output are compared, since logits can be huge."""
+GRADIENT_ENTRIES = 64
+"""About this many entries of each parameter's gradient are compared."""
 DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
 MIXES_ROWS = "has outputs for a sample that depend on the other samples"
 HOOKS_OF_LIBRARIES = ("torch", "thinwire", "accelerate", "peft", "transformers", "lightning")
@@ -208,7 +209,8 @@ class _Passes:
         with suppress(RuntimeError, TypeError):
             for index, loss in losses.items():
                 grads = grad(loss, self._params, retain_graph=True, materialize_grads=True)
-                samples[index] = host.floats(sample_of(grads))
+                strided = (g.flatten()[:: g.numel() // GRADIENT_ENTRIES | 1] for g in grads)
+                samples[index] = torch.cat([each.float().to(loss.device) for each in strided])
         return samples
 
 
