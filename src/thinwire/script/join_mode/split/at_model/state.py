@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base.private_apis.module_calls import WriteLog
-from thinwire.base.private_apis.torch import own_buffers, own_parameters
+from thinwire.base.private_apis.torch import BeforeCall, own_buffers, own_parameters
 from thinwire.script.join_mode.watch.generators import host_states, set_host_states
 
 Changes = dict[str, Any]
@@ -45,6 +45,8 @@ def unchanged(module: nn.Module) -> Iterator[Changes]:
                 changes[name] = items[-1] if items else None
             items[:] = saved_items
         for prefix, table, saved in tables:
+            if BeforeCall.PLACE in table:  # A watcher that has stopped must not return.
+                saved[BeforeCall.PLACE] = table[BeforeCall.PLACE]
             new = {n: value for n, value in table.items() if saved.get(n, changes) is not value}
             changes.update({f"{prefix}{name}": value for name, value in new.items()})
             table.clear()
