@@ -151,6 +151,7 @@ PARTS = {
     "cifar10": Part("papers", 120, "", ["bench.papers.cifar10 --data {cifar10}"]),
     "scaling": Part("papers", 10, "", ["bench.papers.scaling --data {mnist}"]),
     "bandwidth": Part("papers", 7, LAB, ["bench.papers.bandwidth --data {mnist}"]),
+    "hosts": Part("hosts", 8, f"{LAB}, sshd", ["bench.papers.hosts {cifar10}"]),
     "faults": Part(
         "faults",
         60,
