@@ -32,7 +32,7 @@ ON_CONNECT: list[Callable[[], None]] = []
 
 
 JobKind = Literal["rounds", "hook"]
-"""What exchanges the updates of a torch.distributed job: local steps, or the script's DDP hook."""
+"""The kind of exchange in a torch.distributed job: rounds of local steps, or the DDP hook."""
 
 
 class StartedMachines(NamedTuple):

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 from thinwire.base.private_apis.torch import TORCH, BeforeCall, never_compiled
 
 Call = Callable[..., Any]
-Around = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
+CallWrapper = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
 """Gets a module, the function that calls it, and the arguments. Returns the call's result."""
 
 
@@ -37,14 +37,14 @@ def forward_hooks(module: nn.Module) -> list[Call]:
 
 
 class AroundCall(BeforeCall):
-    """Like `BeforeCall`, but a function makes the call, and may change it."""
+    """Passes each call of a module to a wrapper, which may change its arguments and result."""
 
-    def __init__(self, module: nn.Module, around: Around) -> None:
+    def __init__(self, module: nn.Module, wrapper: CallWrapper) -> None:
         super().__init__(module, lambda *_: None)
-        self._around = never_compiled(around)
+        self._wrapper = never_compiled(wrapper)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Passes a call of the module to `around`."""
+        """Passes a call of the module to the wrapper."""
         module: Any = self._module()
         call = self._next or module._call_impl
         if torch.compiler.is_compiling():
@@ -53,7 +53,7 @@ class AroundCall(BeforeCall):
         caller = sys._getframe(1).f_locals.get("self")
         if isinstance(caller, nn.Module) and caller is not module:
             return caller._call_impl(*args, **kwargs)  # type: ignore[no-untyped-call]
-        return self._around(module, call, args, kwargs)
+        return self._wrapper(module, call, args, kwargs)
 
 
 class Deferred(Tensor):
@@ -72,11 +72,11 @@ class Deferred(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
-    def __new__(cls, like: Tensor, rows: int, provide: Callable[[], Tensor]) -> Deferred:
-        """Returns a tensor like another, but with this size of its first dimension."""
-        shape = (rows, *like.shape[1:])
+    def __new__(cls, template: Tensor, rows: int, provide: Callable[[], Tensor]) -> Deferred:
+        """Returns a tensor like `template`, except that its first dimension has size `rows`."""
+        shape = (rows, *template.shape[1:])
         tensor: Deferred = Tensor._make_wrapper_subclass(
-            cls, shape, dtype=like.dtype, device=like.device
+            cls, shape, dtype=template.dtype, device=template.device
         )
         tensor._provide = provide
         tensor._dispatch_keys = (
@@ -133,7 +133,7 @@ class WriteLog(TorchDispatchMode):
         self.originals: dict[int, tuple[Tensor, Tensor]] = {}
         self._by_storage: dict[int, list[Tensor]] = {}
         for tensor in tensors:
-            self._by_storage.setdefault(_storage_of(tensor), []).append(tensor)
+            self._by_storage.setdefault(_storage_address(tensor), []).append(tensor)
         self._by_storage.pop(0, None)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -150,10 +150,14 @@ class WriteLog(TorchDispatchMode):
 
     def _keep(self, targets: Iterable[Any]) -> None:
         for target in targets:
-            for tensor in self._by_storage.pop(_storage_of(target), ()):
+            for tensor in self._by_storage.pop(_storage_address(target), ()):
                 self.originals[id(tensor)] = tensor, tensor.data.clone()
 
 
-def _storage_of(value: Any) -> int:
-    is_plain = type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
-    return int(value.untyped_storage().data_ptr()) if is_plain else 0
+def is_plain_tensor(value: Any) -> bool:
+    """Returns whether a value is a dense tensor or parameter, and not of a subclass."""
+    return type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
+
+
+def _storage_address(value: Any) -> int:
+    return int(value.untyped_storage().data_ptr()) if is_plain_tensor(value) else 0

@@ -50,7 +50,7 @@ class Listing:
     secrets: set[Path] = field(default_factory=set)
 
     def add_project(self, folder: Path, entered: tuple[Path, ...] = ()) -> None:
-        """Adds what git would commit of a folder, with its submodules and its linked folders.
+        """Adds the files of a folder that git would commit, with its submodules and links.
 
         Args:
             folder: the folder.
@@ -87,7 +87,7 @@ class Listing:
         level = [folder]
         while level:
             children = [path for parent in level for path in _children(parent)]
-            names = _names_of((path for path in children if path not in tracked), folder)
+            names = _paths_by_git_name((path for path in children if path not in tracked), folder)
             ignored = {names[name] for name in repository.ignored([*names])}
             self.ignored |= ignored
             # A script may save into an ignored folder without creating it.
@@ -102,13 +102,13 @@ class Listing:
         return found
 
     def _without_secrets(self, paths: Iterable[Path]) -> list[Path]:
-        others = []
+        kept_paths = []
         for path in paths:
             if path not in self.files and _is_secret(path):
                 self.secrets.add(path)
             else:
-                others.append(path)
-        return others
+                kept_paths.append(path)
+        return kept_paths
 
     def _add_linked_folder(
         self, folder: Path, repository: Repository, link: Path, entered: tuple[Path, ...]
@@ -121,7 +121,7 @@ class Listing:
                 return
             linked = Listing()
             linked.add_project(link, entered)
-            names = _names_of([*linked.files, *linked.folders], folder)
+            names = _paths_by_git_name([*linked.files, *linked.folders], folder)
             ignored = {names[name] for name in excludes.ignored([*names])}
         # The pattern `raw/` matches only what is below that folder, which `excludes` lacks.
         self.files |= {path: stamp for path, stamp in linked.files.items() if path not in ignored}
@@ -143,7 +143,7 @@ class Listing:
         return path.is_symlink() and path.exists() and is_within(path.resolve(), [project])
 
 
-def _names_of(paths: Iterable[Path], folder: Path) -> dict[str, Path]:
+def _paths_by_git_name(paths: Iterable[Path], folder: Path) -> dict[str, Path]:
     """Returns each path below a folder by its name for git."""
     start = len(folder.parts)
     return {"/".join(path.parts[start:]): path for path in paths}

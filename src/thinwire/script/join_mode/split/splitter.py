@@ -275,9 +275,8 @@ class StepSplitter:
         at_model = self.at_model
         refusal = at_model.refusal
         self.first_gradient_at -= at_model.take_check_seconds()  # That is no work of the script.
-        is_cut = self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
         # A recurrent model may keep a state for each row, which stays on one machine.
-        if is_cut and refusal and refusal.couples_rows and not self.needs_steady_rows:
+        if self._cuts_samples and refusal and refusal.couples_rows and not self.needs_steady_rows:
             at_model.need(refusal.reason)
         reason = at_model.why_needed
         self.is_synchronous &= is_synchronous
@@ -341,6 +340,11 @@ class StepSplitter:
         return cut.unit == "micro-batch"
 
     @property
+    def _cuts_samples(self) -> bool:
+        """Whether the loader yields only this machine's samples of each batch."""
+        return self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
+
+    @property
     def splits_at_model(self) -> bool:
         """Whether the script gets whole batches, and only its model's calls are divided."""
         return bool(self.at_model.why_needed) and self.one_machine is None
@@ -348,9 +352,8 @@ class StepSplitter:
     @property
     def cuts_batch_norm(self) -> bool:
         """Whether a BatchNorm layer sees only a part of each batch."""
-        is_cut = self.step_sampler.cut.unit == "sample" and self.applies(self.step_sampler.cut)
         return (
-            (is_cut or self.splits_at_model)
+            (self._cuts_samples or self.splits_at_model)
             and self._modules is not None
             and self._modules.has_batch_norm
         )

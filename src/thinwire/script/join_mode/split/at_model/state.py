@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from thinwire.base.private_apis.module_calls import WriteLog
+from thinwire.base.private_apis.module_calls import WriteLog, is_plain_tensor
 from thinwire.base.private_apis.torch import BeforeCall, own_buffers, own_parameters
 from thinwire.script.join_mode.watch.generators import host_states, set_host_states
 
@@ -26,7 +26,9 @@ def unchanged(module: nn.Module) -> Iterator[Changes]:
         for table in (vars(each), own_buffers(each), own_parameters(each))
     ]
     values = {f"{prefix}{name}": v for prefix, _, saved in tables for name, v in saved.items()}
-    tensors = {name: (value, value.data) for name, value in values.items() if _is_plain(value)}
+    tensors = {
+        name: (value, value.data) for name, value in values.items() if is_plain_tensor(value)
+    }
     lists = {name: (value, [*value]) for name, value in values.items() if type(value) is list}
     changes: Changes = {}
     log = WriteLog(tensor for tensor, _ in tensors.values())
@@ -51,10 +53,6 @@ def unchanged(module: nn.Module) -> Iterator[Changes]:
             changes.update({f"{prefix}{name}": value for name, value in new.items()})
             table.clear()
             table.update(saved)
-
-
-def _is_plain(value: Any) -> bool:
-    return type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
 
 
 def generators_of(device: torch.device) -> list[torch.Generator]:
