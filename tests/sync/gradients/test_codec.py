@@ -83,14 +83,27 @@ def test_rounding_does_not_shrink_a_gradient(bits: int) -> None:
     assert (decoded(gradient, bits) * gradient).sum() / gradient.square().sum() > 0.99
 
 
-@pytest.mark.parametrize("bits", [4, 3, 2])
-def test_for_adam_rounding_adds_little_variance_to_a_noisy_gradient(bits: int) -> None:
-    params = [[torch.zeros(SHAPE)] for _ in range(2)]
+def means_for_adam(N: int) -> list[GradientMean]:
+    params = [[torch.zeros(SHAPE)] for _ in range(N)]
     optimizers = [torch.optim.AdamW(each) for each in params]
     placement = MeanPlacement("auto", lambda _: [], lambda number: [optimizers[number]])
-    means = [placement.new_mean(params[number], 0, True) for number in range(2)]
+    return [placement.new_mean(params[number], 0, True) for number in range(N)]
+
+
+@pytest.mark.parametrize(("bits", "most"), [(4, 0.02), (3, 0.0144), (2, 0.0576)])
+def test_for_adam_rounding_adds_little_variance_to_a_noisy_gradient(bits: int, most: float) -> None:
+    means = means_for_adam(2)
     variances = [step(means, [normal(seed)] * 2, bits).var() for seed in range(12)]
-    assert sum(variances[4:]) / 8 == pytest.approx(1, abs=ERRORS[bits] ** 2 / 4)
+    assert sum(variances[4:]) / 8 == pytest.approx(1, abs=most)
+
+
+@pytest.mark.parametrize("bits", [4, 1])
+def test_no_direction_of_a_gradient_arrives_late_even_through_an_owner(bits: float) -> None:
+    left, right = (torch.linalg.qr(normal(n, (side, 8)))[0] for n, side in enumerate(SHAPE))
+    sizes = 0.5 ** torch.arange(8.0) if bits < 4 else torch.ones(8)
+    mean = step(means_for_adam(3), [left * sizes @ right.T] * 3, bits)
+    arrived = (left.T @ mean @ right).diagonal() / sizes
+    assert arrived.mean() == pytest.approx(1, abs=0.01)
 
 
 @every_width

@@ -41,6 +41,7 @@ from thinwire.kernels.gradient_tiles import (
 )
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.layout import BucketLayout, Budget, Stack
+from thinwire.sync.gradients.scales import MIN_UNBIASED_BITS
 from thinwire.sync.gradients.tiles import FactoredTiles, MatrixCopy, TableRows
 from thinwire.sync.gradients.widths import FACTOR_BITS
 
@@ -165,7 +166,7 @@ class LowRankCodec:
         segments = [Segment(index, 0, shape.entries) for index, shape in enumerate(shapes)]
         self._matrices = Tiling.of([shape.entries for shape in shapes], segments[rounded:])
         self._window = lru_cache(MAX_CACHED_PARTS)(self._matrices.around)
-        self._numbers = lru_cache(MAX_CACHED_PARTS)(_tiling_of_vector)
+        self._numbers = lru_cache(MAX_CACHED_PARTS)(_tiling_of_numbers)
         self.blocks = self._layout.blocks
         self.cuts = [*self._dense.cuts, *self._layout.tile_ends()]
 
@@ -243,7 +244,7 @@ class LowRankCodec:
         with self._in_float32():
             for tiles, tile_numbers in _by_stack(stacks, numbers):
                 tiles.encode(u, tile_numbers, random)
-        pending = PendingGradient(self._numbers(len(numbers)), [numbers], [None])
+        pending = PendingGradient(self._numbers(stacks), [numbers], [None])
         return _encode(self._bucket, pending, FACTOR_BITS)
 
     def _add(
@@ -252,7 +253,7 @@ class LowRankCodec:
         """Adds the tiles of some bodies to `u`, or subtracts them."""
         for body in bodies if stacks else ():
             with self._in_float32():
-                for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body)):
+                for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
                     tiles.add(tile_numbers, u, sign)
 
     def _matrices_of(self, body: Sections | None) -> MatrixCopy:
@@ -263,8 +264,9 @@ class LowRankCodec:
         if body is None:
             numbers.zero_()
             return matrices
+        stacks = self._layout.stacks
         with self._in_float32():
-            for tiles, tile_numbers in _by_stack(self._layout.stacks, self._dequantize(body)):
+            for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
                 tiles.write(tile_numbers, matrices)
         return matrices
 
@@ -287,10 +289,10 @@ class LowRankCodec:
         summed = [bodies[id(term)] for term in terms]
         apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
 
-    def _dequantize(self, body: Sections) -> Tensor:
+    def _dequantize(self, body: Sections, stacks: Sequence[Stack]) -> Tensor:
         """Returns a body's numbers in float32, by applying it to a scratch gradient."""
         numbers = host.empty(8 * len(body.codes) // FACTOR_BITS, device=self._bucket.device)
-        pending = PendingGradient(self._numbers(len(numbers)), [numbers], [None])
+        pending = PendingGradient(self._numbers(stacks), [numbers], [None])
         apply = kernels.active(self._bucket.device).apply_gradients
         apply(pending, None, [body], FACTOR_BITS, MeanScaling(1.0))
         return numbers
@@ -319,11 +321,20 @@ def _pending(
 
 
 def _encode(bucket: Bucket, pending: PendingGradient, bits: int) -> Tensor:
-    return kernels.active(bucket.device).encode_gradient(pending, bits, bucket.is_unbiased)
+    is_unbiased = bucket.is_unbiased or bits >= MIN_UNBIASED_BITS
+    return kernels.active(bucket.device).encode_gradient(pending, bits, is_unbiased)
 
 
-def _tiling_of_vector(entries: int) -> Tiling:
-    return Tiling.of([entries], [Segment(0, 0, entries)])
+def _tiling_of_numbers(stacks: Sequence[Stack]) -> Tiling:
+    """Returns how the numbers of some stacks are rounded: the factors of each tile as a matrix."""
+    segments = []
+    start = 0
+    for stack in stacks:
+        columns = 1 if stack.shape.is_table else stack.shape.rows + stack.shape.columns
+        for _ in range(stack.tiles):
+            segments.append(Segment(0, start, BLOCK * stack.tile_blocks, columns))
+            start += BLOCK * stack.tile_blocks
+    return Tiling.of([start], segments)
 
 
 def _by_stack(

@@ -1,4 +1,4 @@
-"""Chooses from the optimizer how a block's scale is fitted to its codes, at 4 bits or fewer.
+"""Chooses from the optimizer how a block's scale is fitted to its codes, at 3 bits or fewer.
 
 A block of 128 elements is sent as integer codes and one scale. The residual keeps the error.
 
@@ -14,6 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from torch.optim import Optimizer
+
+MIN_UNBIASED_BITS = 4
+"""From this width on, the added variance is under 2%, so the scale is always unbiased. The lag
+would compound where a gradient is rounded again by its owner, or as a product of two factors."""
 
 
 def needs_unbiased_scale(optimizers: Iterable[Optimizer | None]) -> bool:

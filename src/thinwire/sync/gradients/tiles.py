@@ -89,8 +89,9 @@ class FactoredTiles:
         u ~ (P * row scales)^T (Q * column scales)
 
     Adam divides each element by its recent magnitude, so errors count relative to the scales, which
-    follow the magnitudes in u. A tile's numbers are (rows + columns, rank): the numbers of one
-    row or column lie side by side, and so share the weight with which they are rounded.
+    follow the magnitudes in u. A tile's numbers are a matrix of shape (rank, rows + columns), and
+    are rounded as one. So each pair of vectors has its own scales. If it shared them with the
+    leading pair, the weaker pairs would be rounded toward zero, and arrive late.
 
     Source: PowerSGD (arXiv 1905.13727).
     Differs: each machine factors its own matrix, the factors are quantized, rows and columns are
@@ -135,11 +136,11 @@ class FactoredTiles:
         torch.bmm(P.mT, Q, out=u.view(self._stack))
 
     def _as_factors(self, numbers: Tensor) -> Tensor:
-        return numbers.view(self._stack.tiles, -1, self._stack.kept).mT
+        return numbers.view(self._stack.tiles, self._stack.kept, -1)
 
     def _decode(self, numbers: Tensor) -> tuple[Tensor, ...]:
         """Returns both factors, rounded so that their product is exact."""
-        factors = self._as_factors(numbers).contiguous().clamp_(-MAX_FACTOR, MAX_FACTOR)
+        factors = self._as_factors(numbers).clamp(-MAX_FACTOR, MAX_FACTOR)
         round_for_exact_products(factors, along=1)
         return torch.split(factors, self._sides, 2)
 
