@@ -30,7 +30,8 @@ from thinwire.cli.job.outputs import earlier_outputs, recording_outputs
 from thinwire.cli.job.ranks import Node, new_child, run_ranks
 from thinwire.cli.job.script import RankCommand, rank_command
 from thinwire.cli.join.child import Child
-from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, PROGRESS_SECONDS
+from thinwire.cli.join.launcher import MAX_FUTILE_STARTS
+from thinwire.cli.join.start import PROGRESS_SECONDS
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
 

@@ -15,7 +15,9 @@ The terms of this package:
 These modules make the launcher's decisions. They take the clock and the store as arguments, so
 tests/integration/simulator can run them, too:
 
-    launcher.py     admits the machine, runs its command, and chooses the exit code
+    launcher.py     admits the machine, restarts its command, and returns the exit code
+    start.py        runs the command once, and records how it has ended
+    stored_run.py   decides whether the stored run must be replaced before the command starts
     numbering.py    assigns a machine its number, unless the user has set it
     experiment.py   decides whether a changed command begins a new experiment
     supervisor.py   sends this machine's heartbeats, and acts on the other machines' heartbeats

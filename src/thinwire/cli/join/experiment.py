@@ -51,7 +51,7 @@ class NewExperiment(Exception):
 class ExperimentChoice:
     """Decides between the existing run and a new experiment, for one start of the command.
 
-    The supervisor calls `look` after each poll. The launcher reads `decision` once the command has
+    The supervisor calls `look` after each poll. The `Start` reads `decision` once the command has
     ended: on "replace" it moves the run aside, and on "follow" it waits for another to do so.
 
     Args:

@@ -51,6 +51,7 @@ from thinwire.cli.join.peer_port import RealPeerPort
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import Server
 from thinwire.cli.join.shutdown import SAVE_TIMEOUT
+from thinwire.cli.join.stored_run import check_stored_run
 from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire.cli.reach import find_listener
 from thinwire.cli.shells import for_any_machine, quoted
@@ -147,7 +148,7 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
     launcher = Launcher(options, registry, host)
     if options.listen is None:
         if options.may_replace_run:
-            launcher.check_stored_run()
+            check_stored_run(options, registry, host)
         return launcher.run(None)
     assert key is not None
     server = Server(
@@ -155,7 +156,8 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
     )
     with closing(server):
         try:
-            launcher.check_stored_run()  # This rejects a wrong key before the port opens.
+            # This rejects a wrong key before the port opens.
+            check_stored_run(options, registry, host)
         except NewExperiment:
             # This ends a process that an earlier launcher has left to serve the port, and fails if
             # another listener has the folder.

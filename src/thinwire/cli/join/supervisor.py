@@ -70,7 +70,7 @@ class Intervals(NamedTuple):
 class Supervisor:
     """Sends heartbeats and monitors the run during one start of the command.
 
-    The launcher calls `start`, runs the command, and then calls `end`. In between, the thread
+    A `Start` calls `start`, runs the command, and then calls `end`. In between, the thread
     repeats `_measure` and `_exchange`, and may signal or kill the command.
 
     Args:
