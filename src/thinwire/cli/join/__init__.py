@@ -20,7 +20,8 @@ tests/integration/simulator can run them, too:
     stored_run.py   decides whether the stored run must be replaced before the command starts
     numbering.py    assigns a machine its number, unless the user has set it
     experiment.py   decides whether a changed command begins a new experiment
-    supervisor.py   sends this machine's heartbeats, and acts on the other machines' heartbeats
+    supervisor.py   reports this machine's state, and acts on the other machines' heartbeats
+    sender.py       writes the supervisor's heartbeats, and the machine's history
     shutdown.py     ends the command after `thinwire stop`, or when the run has finished without it
     hangs.py        distinguishes a hung script from a script that is evaluating or waiting
     resize.py       continues a stopped run with another number of machines

@@ -22,16 +22,10 @@ from thinwire.cli.join.failover import Failover
 from thinwire.cli.join.hangs import HangWatch
 from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
-from thinwire.cli.join.meter import History, Meter, event_between
+from thinwire.cli.join.meter import Meter, event_between
 from thinwire.cli.join.peer_log import PeerLog
-from thinwire.cli.join.registry import (
-    HEARTBEATS,
-    HISTORY,
-    SILENCE_TIMEOUT,
-    WANTED,
-    Registry,
-    Version,
-)
+from thinwire.cli.join.registry import SILENCE_TIMEOUT, WANTED, Registry
+from thinwire.cli.join.sender import HeartbeatSender
 from thinwire.cli.join.shutdown import Shutdown
 from thinwire.coordination.machine.channel import (
     NO_PEER_PORT,
@@ -109,7 +103,6 @@ class Supervisor:
         self._choice = choice
         self._failover = failover
         self._deputy = failover and failover.deputy()
-        self._has_lost_script = False
         self._hangs = HangWatch(kills or 0)
         self._ends_hangs = kills is not None
         self._start_time = registry.system.monotonic()
@@ -122,25 +115,12 @@ class Supervisor:
         self._intervals = intervals
         self._peer_log = PeerLog(machine)
 
+        self._sender = HeartbeatSender(registry, machine, heartbeat.start)
         self._heartbeat = heartbeat
         self._status = Status()
         self._meter = Meter()
-        points = registry.call(lambda: registry.histories([machine]))[machine]
-        events = registry.call(lambda: registry.events([machine]))[machine] if points else []
-        self._history = History(points, timing.HEARTBEAT_INTERVAL, events)
-        self._stored_events = events
-        last = registry.seen.get(machine)
-        if last is not None and last.heartbeat.state not in ENDED:
-            self._history.add_event(last.heartbeat, "has fallen silent")
         self._final_state: tuple[State, str] | None = None
-
-        # The last heartbeat that was written to the store. Setting it to None forces a new write.
-        self._last_sent: Heartbeat | None = None
-        self._sent_name = ""
-        self._version = Version(heartbeat.start, beat=0, changes=0)
-        self._sent_at = -math.inf
         self._changed_at = self._start_time
-        self._history_sent_at = -math.inf
         self._polled_at = -math.inf
         self._read_all_at = -math.inf
 
@@ -212,7 +192,7 @@ class Supervisor:
 
     @property
     def _has_urgent_change(self) -> bool:
-        return self._last_sent is None or self._last_sent.urgent != self._heartbeat.urgent
+        return self._sender.is_urgent(self._heartbeat)
 
     @property
     def reached(self) -> int:
@@ -238,6 +218,8 @@ class Supervisor:
         status = self._status = self._channel.status() or self._status
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
         previous = self._heartbeat
+        # A shell or a pipe may outlive the script, whose children then keep its sockets open.
+        has_lost_script = self._command.has_died(status.process) and bool(status.trains)
         self._watch_for_hang(status, now)
         state, reason = self._final_state or self._running_state()
         if state in ENDED:
@@ -251,14 +233,14 @@ class Supervisor:
             error=reason if state == "failed" else heartbeat.error,
             command=self._checksum if status.taken else heartbeat.command,
             is_hung=self._hangs.is_hung and state == "training",
-            is_stalled=(self._hangs.is_stalled or self._has_lost_script) and state not in ENDED,
+            is_stalled=(self._hangs.is_stalled or has_lost_script) and state not in ENDED,
             may_replace=self._choice.may_replace,
         )
         self._update_failover()
         if previous.urgent != self._heartbeat.urgent:
             self._changed_at = now
         if event := event_between(previous, self._heartbeat):
-            self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
+            self._sender.add_event(heartbeat, event)
 
     def _update_failover(self) -> None:
         failover = self._failover
@@ -270,8 +252,6 @@ class Supervisor:
             self._heartbeat = replace(self._heartbeat, peer_port=failover.addresses.announced)
 
     def _watch_for_hang(self, status: Status, now: float) -> None:
-        # A shell or a pipe may outlive the script, whose children then keep its sockets open.
-        self._has_lost_script = self._command.has_died(status.process) and bool(status.trains)
         hangs = self._hangs
         was_hung = hangs.is_hung
         peers = (seen.heartbeat for m, seen in self._registry.seen.items() if m != self._machine)
@@ -294,19 +274,9 @@ class Supervisor:
         return "training" if self._status.first_step >= 0 else "starting", ""
 
     def _send_heartbeat(self) -> None:
-        start, beat, changes = self._version
-        if self._has_urgent_change:
-            changes += 1
-        self._version = Version(start, beat + 1, changes)
-        heartbeat = replace(self._heartbeat, time=round(self._system.time(), 1))
         now = self._system.monotonic()
-        # The history comes first: a listener may exit once it has seen the last heartbeat.
-        if self._status.taken:
-            self._send_history(heartbeat, now)
-        data = heartbeat.to_bytes()
-        self._sent_name = self._registry.write(HEARTBEATS, self._machine, self._version, data)
-        self._last_sent = heartbeat
-        self._sent_at = now
+        interval = IDLE_REFRESH if self._minimizes_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
+        self._sender.send(self._heartbeat, now, interval if self._status.taken else None)
 
     def _send_heartbeat_if_room(self) -> None:
         """Sends a heartbeat. On a full disk, the others' heartbeats must still be read."""
@@ -316,19 +286,6 @@ class Supervisor:
             if not is_full(error):
                 raise
             warn_once("cannot-write", DISK_IS_FULL % self._registry.store)
-
-    def _send_history(self, heartbeat: Heartbeat, now: float) -> None:
-        is_last = heartbeat.state in ENDED
-        has_new_point = self._history.add(heartbeat, is_last)
-        interval = IDLE_REFRESH if self._minimizes_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
-        is_due = now - self._history_sent_at >= interval
-        has_new_event = self._history.events != self._stored_events
-        if is_last or has_new_event or (has_new_point and is_due):
-            data = self._history.to_bytes()
-            version = (self._version.start, self._version.beat)
-            self._registry.write(HISTORY, self._machine, version, data)
-            self._history_sent_at = now
-            self._stored_events = self._history.events
 
     # The heartbeats of all machines.
 
@@ -344,15 +301,13 @@ class Supervisor:
         reads_all = now - self._read_all_at > (IDLE_REFRESH if is_minimizing else READ_ALL_INTERVAL)
         self._follow_store_move()
         registry.poll(reads_all)
-        if registry.has_other_run or self._sent_name not in registry.names:
+        if registry.has_other_run or not self._sender.is_in_store:
             self._check_run()
         self._check_number()
         if not self._may_write:
             return
         has_change = self._has_urgent_change
-        # Allow half a poll interval, so that the poll nearest to the due time sends the heartbeat.
-        is_due = now - self._sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
-        if has_change or is_due:
+        if has_change or self._is_heartbeat_due(now):
             self._send_heartbeat_if_room()
         if self._final_state is not None:
             return
@@ -360,18 +315,28 @@ class Supervisor:
         self._choice.look(self._status, now)
         if self._choice.is_open:  # A new experiment may still replace this run.
             return
+        self._log_peers(heartbeats, reads_all)
+        if (reads_all or has_change) and self._status.first_step >= 0 and not is_minimizing:
+            self._back_up()
+        if reads_all:
+            self._read_all_at = now
+        self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
+
+    def _is_heartbeat_due(self, now: float) -> bool:
+        # Allow half a poll interval, so that the poll nearest to the due time sends the heartbeat.
+        return now - self._sender.sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
+
+    def _log_peers(self, heartbeats: dict[int, Heartbeat], reads_all: bool) -> None:
         if not self._channel.is_stopping():  # Otherwise the user is stopping all machines.
             new = {m: hb for m, hb in heartbeats.items() if not self._is_old(m, hb)}
             self._peer_log.log_stops(new)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)
-        if (reads_all or has_change) and self._status.first_step >= 0 and not is_minimizing:
-            if self._status.taken and registry.has_only_run_object():
-                self._restore_store()
-            registry.back_up(self._backup)
-        if reads_all:
-            self._read_all_at = now
-        self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
+
+    def _back_up(self) -> None:
+        if self._status.taken and self._registry.has_only_run_object():
+            self._restore_store()
+        self._registry.back_up(self._backup)
 
     def _is_old(self, machine: int, heartbeat: Heartbeat) -> bool:
         """Returns whether a heartbeat tells of an earlier command."""
@@ -387,7 +352,7 @@ class Supervisor:
         if self._registry.stop:
             self._registry.repeat_stop()
         self._deputy = deputy
-        self._last_sent = None
+        self._sender.forget_sent()
 
     def _publish(self, view: ClusterView) -> None:
         if (failover := self._failover) is not None:
@@ -403,34 +368,34 @@ class Supervisor:
         """Publishes the other machines' status to the command, and returns all heartbeats."""
         registry = self._registry
         heartbeats = registry.heartbeats()
-        peers = {}
-        for machine, heartbeat in heartbeats.items():
-            if machine == self._machine:
-                continue
-            peers[machine] = Peer(
-                state=heartbeat.state,
-                incarnation=heartbeat.incarnation,
-                is_old=self._is_old(machine, heartbeat),
-                first_step=heartbeat.first_step,
-                holds=tuple(heartbeat.holds),
-                has_rounds=heartbeat.has_rounds,
-                idle_at=heartbeat.idle_at,
-                steps=heartbeat.steps,
-                listens=heartbeat.listens,
-                is_transferring=heartbeat.is_transferring,
-                transfer=parse_transfer(heartbeat.transfer),
-                uploads=bool(heartbeat.upload),
-                trains=tuple(heartbeat.trains),
-                alone=tuple(heartbeat.alone),
-                is_hung=heartbeat.is_hung,
-                unpublished_step=heartbeat.unpublished_step,
-                is_stalled=heartbeat.is_stalled or heartbeat.is_hung,
-                is_late=heartbeat.state not in ENDED and registry.is_late(machine),
-            )
+        peers = {m: self._peer(m, hb) for m, hb in heartbeats.items() if m != self._machine}
         is_wanted = WANTED in registry.names
         view = ClusterView(peers, registry.stop, self._store_was_lost, wants_model=is_wanted)
         self._publish(view)
         return heartbeats
+
+    def _peer(self, machine: int, heartbeat: Heartbeat) -> Peer:
+        """Returns what the script needs to know about another machine."""
+        return Peer(
+            state=heartbeat.state,
+            incarnation=heartbeat.incarnation,
+            is_old=self._is_old(machine, heartbeat),
+            first_step=heartbeat.first_step,
+            holds=tuple(heartbeat.holds),
+            has_rounds=heartbeat.has_rounds,
+            idle_at=heartbeat.idle_at,
+            steps=heartbeat.steps,
+            listens=heartbeat.listens,
+            is_transferring=heartbeat.is_transferring,
+            transfer=parse_transfer(heartbeat.transfer),
+            uploads=bool(heartbeat.upload),
+            trains=tuple(heartbeat.trains),
+            alone=tuple(heartbeat.alone),
+            is_hung=heartbeat.is_hung,
+            unpublished_step=heartbeat.unpublished_step,
+            is_stalled=heartbeat.is_stalled or heartbeat.is_hung,
+            is_late=heartbeat.state not in ENDED and self._registry.is_late(machine),
+        )
 
     # A store that has lost this run, or holds a different run.
 
@@ -453,8 +418,8 @@ class Supervisor:
         if stored_seed == registry.seed:
             if not (self.restart_reason or self._final_state):
                 self._may_write = True  # Another machine may have restored the run in the meantime.
-            if self._sent_name not in registry.names:
-                self._last_sent = None
+            if not self._sender.is_in_store:
+                self._sender.forget_sent()
                 # Another machine has restored the run first.
                 if has_trained and "run" in registry.store.names("machines"):
                     self._store_was_lost = True
@@ -476,7 +441,7 @@ class Supervisor:
         if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
             return
         # Another start has written under this number. The one with the lower version gives way.
-        if self._registry.numbering != "user" and seen.version > self._version:
+        if self._registry.numbering != "user" and seen.version > self._sender.version:
             self._restart(
                 f"another machine also has the number {self._machine}, which was reassigned while "
                 "one of the two was away. The command restarts under a new number"
@@ -498,6 +463,6 @@ class Supervisor:
                 "%s has lost the run, and this machine has restored it",
                 registry.store,
             )
-        self._last_sent = None
+        self._sender.forget_sent()
         self._store_was_lost = True
         return True
