@@ -25,6 +25,7 @@ from thinwire.cli.join import registry, slurm
 from thinwire.cli.join.heartbeat import Heartbeat
 from thinwire.cli.join.options import JoinOptions, check, parse_join_options
 from thinwire.cli.join.resize import settle_size
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import open_place
 from thinwire.version import RELEASE
@@ -428,7 +429,7 @@ def test_slurm_numbers_the_machines_and_the_command_sees_one(
         monkeypatch.setenv(name, value)
     command = ["torchrun", "--nnodes", "1", "graphs.py", "--nnodes", "500"]
     joining = parse_join_options(None, "n0:7077", None, False, command, has_key=True)
-    check(joining, command, {"key": "key", "settings": {}})
+    check(joining, command, ScriptOptions(key="key"))
     assert joining == JoinOptions("thinwire://n0:7077", None, 1, 3, False)
     outside = {
         "SLURM_NODEID": "0",

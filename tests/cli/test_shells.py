@@ -8,10 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from thinwire.base.store import open_store
 from thinwire.base.traffic import Traffic
 from thinwire.cli.invitation import VARIABLE
 from thinwire.cli.join import machine
 from thinwire.cli.join.options import parse_join_options
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.cli.shells import for_any_machine
 from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Peer
 
@@ -35,7 +37,8 @@ def test_a_listener_that_nobody_reaches_mentions_the_firewall(
     tmp_path: Path, monkeypatch, caplog, listen: str, peers: dict, mentions: bool
 ) -> None:
     options = parse_join_options(None, listen, None, False, ["python"], False)
-    host = machine.RealHost(options, ["sleep", "0.1"], "run", [], dict, Traffic())
+    access = machine.RunAccess(options, None, Traffic(), open_store(tmp_path / "run"))
+    host = machine.RealHost(access, ["sleep", "0.1"], ScriptOptions())
     monkeypatch.setattr(machine, "ALONE_TIMEOUT", 0.0)
     monkeypatch.setattr(host, "greet", lambda admission: None)
     monkeypatch.setattr(host, "environment", lambda *_: {})

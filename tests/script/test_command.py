@@ -38,7 +38,7 @@ def typed(monkeypatch):
             thinwire.cli.main(["run", *words.split()])
 
     monkeypatch.setattr("os.execvpe", started)
-    monkeypatch.setattr(sys.modules["thinwire.cli.run"], "signals_named", lambda *_: ())
+    monkeypatch.setattr("thinwire.cli.modes.ddp.signals_named", lambda *_: ())
     return run
 
 
@@ -153,7 +153,7 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
         raise FileNotFoundError(2, "No such file or directory")
 
     monkeypatch.setattr("os.execvpe", missing)
-    monkeypatch.setattr(sys.modules["thinwire.cli.run"], "signals_named", lambda *_: ())
+    monkeypatch.setattr("thinwire.cli.modes.ddp.signals_named", lambda *_: ())
     with pytest.raises(SystemExit) as ended:
         thinwire.cli.main(["run", *words.split()])
     (line,) = capsys.readouterr().err.splitlines()

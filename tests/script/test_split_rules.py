@@ -10,6 +10,7 @@ from itertools import chain
 import pytest
 
 from thinwire.cli.join.options import JoinOptions, check, parse_join_options
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.coordination.plans.cut import Cut, assigned_indices
 from thinwire.coordination.plans.plan import Plan, Slot
 from thinwire.coordination.plans.shares import shares_for
@@ -146,7 +147,7 @@ def test_a_whole_batch_is_only_bounded_unless_the_machine_has_trained_alone() ->
 def test_an_option_that_cannot_work_is_refused(batch, own_data, words) -> None:
     options = JoinOptions("run", None, 0, 2, own_data, batch=batch)
     with pytest.raises(ConfigError, match=words):
-        check(options, ["python"], {"settings": {}})
+        check(options, ["python"], ScriptOptions())
 
 
 @pytest.mark.parametrize("option", ["--batch keep", "--own-data"])
@@ -164,6 +165,6 @@ def test_the_first_machine_accepts_each_advice(
     own_data = "--own-data" in words
     options = parse_join_options(None, "7077", machine, own_data, ["python"], machines=machines)
     options = replace(options, batch="keep")
-    check(options, ["python"], {"settings": {}})
+    check(options, ["python"], ScriptOptions())
     assert option in words
     assert not options.is_elastic

@@ -33,6 +33,11 @@ MAX_ADDRESSES = 5
 REMAP = "`thinwire invite --address HOST:PORT` prints an invitation with another address"
 
 
+def parse_port(text: str) -> Address:
+    """Parses HOST:PORT, or a PORT at all addresses; raises a ConfigError if it is invalid."""
+    return Address.of(f"0.0.0.0:{text}" if text.isdecimal() else text)
+
+
 def addresses_of(listen: Address, environment: Mapping[str, str] = os.environ) -> list[Address]:
     """Returns at least one address of a listener."""
     if listen.host not in WILDCARD_HOSTS:

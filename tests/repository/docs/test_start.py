@@ -13,6 +13,7 @@ from tests.repository.docs.test_readme import readme_commands
 from tests.repository.docs.test_two_machines import ended, joined, machines  # noqa: F401
 from thinwire.cli import app
 from thinwire.cli.join.options import check, parse_join_options
+from thinwire.cli.script_options import ScriptOptions
 
 DOCS = Path(__file__).parents[3] / "docs"
 TUTORIAL = "getting-started/train-on-two-machines.md"
@@ -65,6 +66,6 @@ def test_the_commands_for_a_cluster_are_taken_and_slurm_numbers_the_machines(mon
         monkeypatch.setenv(f"SLURM_{name}", value)
     command = list(under_slurm["command"])
     joining = parse_join_options(under_slurm["join"], None, under_slurm["machine"], False, command)
-    check(joining, command, {"key": None, "arguments": {}, "settings": {}})
+    check(joining, command, ScriptOptions())
     assert (joining.machine, joining.machines) == (2, 4)
     assert (prefix["join"], prefix["command"][0]) == (None, "torchrun")

@@ -1,6 +1,6 @@
 """`thinwire run --join` and `--listen`: the launcher, which runs beside one machine's command.
 
-The terms of this package:
+cli/modes/join.py enters this package at machine.py, which runs a `Launcher`. The terms are:
 
     store           where a run is kept: a shared folder, an object store, or a listener's folder
     start           one execution of a machine's command; a restart begins the next start
@@ -35,7 +35,7 @@ tests/integration/simulator can run them, too:
 
 These modules implement the connection to the operating system:
 
-    options.py      parses the command line; slurm.py reads a job's environment variables
+    options.py      parses the options of join mode; slurm.py reads a job's variables
     machine.py      opens the store and the port, and builds the command's environment
     claims.py       remembers this machine's number on its disk
     child.py        runs the command, as a `ProcessTree` of thinwire/base/platforms/

@@ -1,8 +1,9 @@
 """Connects the launcher to this machine: its store, its port, and its command's environment.
 
-`run_machine` is the entry point. `RealHost` and `_RealCommand` implement the protocols of host.py,
-which documents their methods. A *deputy* is a machine that serves the run's store, on its *peer
-port*, while the listener does not answer; see failover.py.
+A caller gets a `RunAccess` from `open_run`, makes a `RealHost`, and passes both to `run_machine`.
+`RealHost` and `_RealCommand` implement the protocols of host.py, which documents their methods.
+A *deputy* is a machine that serves the run's store, on its *peer port*, while the listener does
+not answer; see failover.py.
 """
 
 from __future__ import annotations
@@ -12,21 +13,23 @@ import os
 import socket
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 
 from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG, show_log
 from thinwire.base.platforms import native
+from thinwire.base.store import Store
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.cli.addresses import WILDCARD_HOSTS, local_address, why_nobody_comes, why_unreachable
 from thinwire.cli.deputies import known_deputies
+from thinwire.cli.environment import variables_for
 from thinwire.cli.invite import show_invitation
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join import slurm
@@ -48,75 +51,72 @@ from thinwire.cli.join.host import Admission, Claim, Command, OtherMachines, Run
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
 from thinwire.cli.join.peer_port import RealPeerPort
-from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import Server
 from thinwire.cli.join.shutdown import SAVE_TIMEOUT
 from thinwire.cli.join.stored_run import check_stored_run
 from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire.cli.reach import find_listener
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.cli.shells import for_any_machine, quoted
 from thinwire.coordination.machine import trial
 from thinwire.coordination.machine.channel import FolderChannel
 from thinwire.transport.listener import open_place
-from thinwire.transport.listener.address import SCHEME, Address
+from thinwire.transport.listener.address import Address
 
-Variables = Callable[[dict[str, Any]], dict[str, str]]
 ALONE_TIMEOUT = 120.0
 """Seconds after which a listener that no machine has reached logs a hint about firewalls."""
 
 
-def run_machine(
+class RunAccess(NamedTuple):
+    """How this machine reaches its run.
+
+    Args:
+        options: the join options. If they name a listener, they have its best address.
+        key: the run's key file.
+        traffic: counts and limits the bytes on this machine's link.
+        store: the run's store.
+        peer_port: the port of a machine that joins a listener.
+        failover: chooses the port that serves the run, for a machine that joins a listener.
+    """
+
+    options: JoinOptions
+    key: Path | None
+    traffic: Traffic
+    store: Store
+    peer_port: RealPeerPort | None = None
+    failover: Failover | None = None
+
+
+def open_run(
     options: JoinOptions,
-    command: list[str],
     key: Path | None,
-    shared: list[str],
-    variables: Variables,
-    max_bandwidth: float | None = None,
     alternatives: Sequence[Address] = (),
-    new_host: Callable[..., RealHost] | None = None,
-    others: OtherMachines | None = None,
-) -> int:
-    """Runs the command as one machine of a run, and returns the exit code from `Launcher.run`.
+    max_bandwidth: float | None = None,
+) -> RunAccess:
+    """Opens the run's store. A machine that joins a listener first waits for an answer.
 
     Args:
         options: the join options, which specify the run and this machine's number.
-        command: the training command, as it would run on this machine alone.
         key: the run's key file.
-        shared: the user's options that the other machines need, too.
-        variables: returns the environment variables that carry the option "join" to the command.
-        max_bandwidth: the user's limit for this machine's link, in bits per second.
         alternatives: other addresses of the listener that this machine joins.
-        new_host: a factory to use instead of `RealHost`.
-        others: the machines that this listener starts itself, if any.
+        max_bandwidth: the user's limit for this machine's link, in bits per second.
     """
     show_log()
     traffic = Traffic(max_bandwidth)
-    new_host = new_host or RealHost
-    if options.where.startswith(SCHEME):  # This machine joins a listener.
-        assert key is not None
-        listeners, deputy = _find_run(options, alternatives, key)
-        options = replace(options, where=str(listeners[0]))
-        port = RealPeerPort(listeners, key, options.peer_port, traffic)
-        failover = Failover(listeners[0].target, port, REAL, deputy)
-        store = open_place(options.where, key=key, traffic=traffic, deputy=failover.deputy)
-        host = new_host(options, command, str(store), shared, variables, traffic)
-        host.peer_port = port
-        return Launcher(options, registry_for(options, store), host, failover).run(None)
-    moved_seed = None
-    while True:  # Each `NewExperiment` moves the stored run aside, and launches again.
-        # A listener reads the store from its own disk, which is not network traffic.
-        store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-        host = new_host(options, command, str(store), shared, variables, traffic)
-        host.others = others
-        try:
-            return _launch(options, registry_for(options, store), host, key)
-        except NewExperiment as old_run:
-            if old_run.seed == moved_seed:  # The last attempt has not moved this run.
-                reason = f"the name {Path(options.where).name}{OLD}{old_run.seed:08x} is taken"
-                raise cannot_move(options.where, reason) from None
-            moved_seed = old_run.seed
-            _begin_experiment(Path(options.where), old_run, key, options.is_sidecar)
-        options = replace(options, is_fresh=False)
+    if not options.is_client:
+        return RunAccess(options, key, traffic, _open_folder_or_bucket(options, key, traffic))
+    assert key is not None
+    listeners, deputy = _find_run(options, alternatives, key)
+    options = replace(options, where=str(listeners[0]))
+    port = RealPeerPort(listeners, key, options.peer_port, traffic)
+    failover = Failover(listeners[0].target, port, REAL, deputy)
+    store = open_place(options.where, key=key, traffic=traffic, deputy=failover.deputy)
+    return RunAccess(options, key, traffic, store, port, failover)
+
+
+def _open_folder_or_bucket(options: JoinOptions, key: Path | None, traffic: Traffic) -> Store:
+    # A listener reads the store from its own disk, which is not network traffic.
+    return open_place(options.where, key=key, traffic=None if options.listen else traffic)
 
 
 def _find_run(
@@ -143,8 +143,30 @@ def _find_run(
     return listeners, reachable.target
 
 
-def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
+def run_machine(access: RunAccess, host: RealHost) -> int:
+    """Runs the command as one machine of a run, and returns the exit code from `Launcher.run`."""
+    options = access.options
+    if options.is_client:
+        registry = registry_for(options, access.store)
+        return Launcher(options, registry, host, access.failover).run(None)
+    moved_seed = None
+    while True:  # Each `NewExperiment` moves the stored run aside, and launches again.
+        try:
+            return _launch(access, host)
+        except NewExperiment as old_run:
+            if old_run.seed == moved_seed:  # The last attempt has not moved this run.
+                reason = f"the name {Path(options.where).name}{OLD}{old_run.seed:08x} is taken"
+                raise cannot_move(options.where, reason) from None
+            moved_seed = old_run.seed
+            _begin_experiment(Path(options.where), old_run, access.key, options.is_sidecar)
+        store = _open_folder_or_bucket(options, access.key, access.traffic)
+        access = access._replace(options=replace(options, is_fresh=False), store=store)
+
+
+def _launch(access: RunAccess, host: RealHost) -> int:
     """Runs the launcher of a listener, with its port open, or of a run in a folder or a bucket."""
+    options, key = access.options, access.key
+    registry = registry_for(options, access.store)
     launcher = Launcher(options, registry, host)
     if options.listen is None:
         if options.may_replace_run:
@@ -152,7 +174,7 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
         return launcher.run(None)
     assert key is not None
     server = Server(
-        Path(options.where), options.listen, key.resolve(), options.machine, host.traffic
+        Path(options.where), options.listen, key.resolve(), options.machine, access.traffic
     )
     with closing(server):
         try:
@@ -190,32 +212,34 @@ def _begin_experiment(
 
 
 class RealHost:
-    """The `Host` for this process. `place` is the name of the run's store in log messages.
+    """The `Host` for this process.
 
-    Attributes:
-        peer_port: the port of a machine that joins a listener; otherwise None.
-        others: the machines that a listener starts itself; otherwise None.
+    Args:
+        access: how this machine reaches its run.
+        words: the training command, as it would run on this machine alone.
+        script: the options that the command's processes receive beside those of join mode.
+        shared: the user's options that the other machines need, too.
+        others: the machines that this listener starts itself, if any.
     """
 
     status_interval = 0.1
 
     def __init__(
         self,
-        options: JoinOptions,
+        access: RunAccess,
         words: list[str],
-        place: str,
-        shared: list[str],
-        variables: Variables,
-        traffic: Traffic,
+        script: ScriptOptions,
+        shared: Sequence[str] = (),
+        others: OtherMachines | None = None,
     ) -> None:
         self.words = words
-        self.traffic = traffic
-        self.peer_port: RealPeerPort | None = None
-        self.others: OtherMachines | None = None
-        self._options = options
-        self._place = place
+        self.traffic = access.traffic
+        self.others = others
+        self._options = access.options
+        self._place = str(access.store)
+        self._peer_port = access.peer_port
+        self._script = script
         self._shared = shared
-        self._variables = variables
 
     def command_checksum(self, seed: int) -> int:
         options = self._options
@@ -244,17 +268,12 @@ class RealHost:
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             yield _RealCommand(self, FolderChannel(Path(folder)))
 
-    def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
-        """Returns the command's environment, given the folder of its channel."""
+    def join_record(self, admission: Admission, folder: Path) -> dict[str, Any]:
+        """Returns the command's option "join", given the folder of its channel."""
         options = self._options.as_admitted(admission)
         where = options.where if options.listen is None else str(local_address(options.listen))
-        # srun needs the job's variables, and sets the variables of its tasks itself.
-        is_srun = Path(self.words[0]).name == "srun"
-        environment = (
-            dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
-        )
-        port = self.peer_port
-        environment |= self._variables({
+        port = self._peer_port
+        return {
             "where": where,
             "machine": options.machine,
             "machines": options.machines,
@@ -275,7 +294,18 @@ class RealHost:
             "life": admission.incarnation,
             "launcher": str(folder),
             "changed": admission.has_changed and options.numbering == "user",
-        })  # fmt: skip
+        }
+
+    def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
+        """Returns the command's environment, given the folder of its channel."""
+        options = self._options.as_admitted(admission)
+        # srun needs the job's variables, and sets the variables of its tasks itself.
+        is_srun = Path(self.words[0]).name == "srun"
+        environment = (
+            dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
+        )
+        join = self.join_record(admission, folder)
+        environment |= variables_for(self._script.to_dict() | {"join": join})
         environment["THINWIRE_MACHINE"] = str(options.machine)
         if not options.is_elastic:
             environment["THINWIRE_MACHINES"] = str(options.machines)

@@ -1,29 +1,28 @@
 """Parses the options of join mode, and rejects incompatible combinations.
 
-In join mode, each machine runs its own `thinwire run`. cli/run.py calls `parse_join_options`, fills
-in the remaining fields of `JoinOptions`, and then calls `check`.
+In join mode, each machine runs its own `thinwire run`. cli/modes/join.py calls
+`parse_join_options`, fills in the remaining fields of `JoinOptions`, and then calls `check`.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 from thinwire.base.location import shown
 from thinwire.base.platforms import native
 from thinwire.base.store import Store
 from thinwire.base.system import REAL, System
 from thinwire.base.text import brief
-from thinwire.cli.addresses import WILDCARD_HOSTS
+from thinwire.cli.addresses import WILDCARD_HOSTS, parse_port
 from thinwire.cli.join import slurm
 from thinwire.cli.join.host import Admission
 from thinwire.cli.join.registry import DataOptions, Numbering, Registry
 from thinwire.cli.place import may_be_host, place_of
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import SCHEME, Address
 
@@ -146,8 +145,7 @@ def parse_join_options(
 ) -> JoinOptions:
     """Parses the command-line options of join mode; raises a ConfigError if they are invalid.
 
-    If the run numbers its machines, this calls itself as for `--machine 0/N`. That 0 is only a
-    placeholder until `JoinOptions.as_admitted`.
+    If the run numbers its machines, the result has the number 0 until `JoinOptions.as_admitted`.
     """
     if join == "" or (join is None and listen is None):
         raise ConfigError(
@@ -165,41 +163,55 @@ def parse_join_options(
             )
         if not 0 < machines < 1 << 16:
             raise ConfigError(f"--machines {machines}: give the number of machines, such as 2")
-        options = parse_join_options(join, listen, f"0/{machines}", own_data, command, has_key)
+        options = _locate(join, listen, 0, machines, own_data)
         return replace(options, batch="keep" if own_data else "split", numbering="fixed")
+    numbers = _slurm_numbers(listen, has_key, has_invitation) if machine is None else machine
+    if numbers is None:
+        options = _locate(join, listen, 0, MAX_ELASTIC_MACHINES, own_data)
+        return replace(options, batch="split", numbering="elastic")
+    number, N = _parse_machine(numbers)
+    options = _locate(join, listen, number, N, own_data)
+    if options.listen is None:
+        # With a key, this may be a listener's host name without its port. That does not apply to
+        # machine 0, which would be the listener itself.
+        return replace(options, may_be_host=has_key and number > 0 and may_be_host(str(join)))
+    if machine is not None or number == 0:
+        return options
+    # Slurm gives all machines the same command, so the first one listens and the others join it.
+    if options.listen.host in WILDCARD_HOSTS:
+        raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
+    return replace(options, where=str(options.listen), listen=None)
+
+
+def _slurm_numbers(listen: str | None, has_key: bool, has_invitation: bool) -> str | None:
+    """Returns the value for `--machine` that a Slurm job gives; None if none applies."""
     # A job's nodes cannot know an invitation in advance, so a run that uses invitations ignores
     # Slurm's numbering.
-    is_by_invitation = has_invitation or (listen is not None and not has_key)
-    if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
+    if has_invitation:
+        return None
+    if listen is None or has_key:
+        return slurm.slurm_machine(os.environ)
+    if slurm.has_nodes(os.environ):
         raise ConfigError(
             "in a multi-node Slurm job, a listener needs --key FILE; `thinwire key` creates one"
         )
-    numbers = machine
-    if machine is None and not is_by_invitation:
-        numbers = slurm.slurm_machine(os.environ)
-    if numbers is None:
-        first = f"0/{MAX_ELASTIC_MACHINES}"
-        options = parse_join_options(join, listen, first, own_data, command, has_key)
-        return replace(options, batch="split", numbering="elastic")
-    number, N = _parse_machine(numbers)
+    return None
+
+
+def _locate(
+    join: str | None, listen: str | None, number: int, N: int, own_data: bool
+) -> JoinOptions:
+    """Returns the options of machine `number` of N, given `--join` and `--listen`."""
     if listen is None:
-        # With a key, this may be a listener's host name without its port. That does not apply to
-        # machine 0, which would be the listener itself.
-        is_bare_name = has_key and number > 0 and may_be_host(str(join))
-        return JoinOptions(place_of(str(join)), None, number, N, own_data, is_bare_name)
-    address = Address.of(f"0.0.0.0:{listen}" if listen.isdecimal() else listen)
+        return JoinOptions(place_of(str(join)), None, number, N, own_data)
+    address = parse_port(listen)
     where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
         raise ConfigError(
             f"--listen {brief(listen)} cannot serve the run in {shown(where)}: give --listen "
             "HOST:PORT, and add --join only to name a folder on this machine"
         )
-    if machine is not None or number == 0:
-        return JoinOptions(where, address, number, N, own_data)
-    # Slurm gives all machines the same command, so the first one listens and the others join it.
-    if address.host in WILDCARD_HOSTS:
-        raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
-    return JoinOptions(str(address), None, number, N, own_data)
+    return JoinOptions(where, address, number, N, own_data)
 
 
 def parse_peer_port(value: bool | int | str, name: str, options: JoinOptions) -> bool | Address:
@@ -208,7 +220,7 @@ def parse_peer_port(value: bool | int | str, name: str, options: JoinOptions) ->
         return value
     text = str(value)
     try:
-        address = Address.of(f"0.0.0.0:{text}" if text.isdecimal() else text)
+        address = parse_port(text)
     except ConfigError:
         raise ConfigError(
             f"{name} {brief(text)}: give a PORT from 1 to 65535, or the HOST:PORT at which other "
@@ -233,19 +245,29 @@ def _parse_machine(machine: str) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
-def check(join_options: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
-    """Raises a ConfigError if the command or another option is incompatible with join mode.
-
-    `options` has the other options of `thinwire run`: "key", "preset", the preset's "arguments",
-    and "settings".
-    """
+def check(
+    join_options: JoinOptions,
+    command: list[str],
+    script: ScriptOptions,
+    has_invitation: bool = False,
+) -> None:
+    """Raises a ConfigError if the command or another option is incompatible with join mode."""
     if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
         native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
-    if join_options.is_client and not options["key"]:
+    if join_options.is_client and not (script.key or has_invitation):
         raise ConfigError(
             "joining a listener needs --key FILE, or the invitation in THINWIRE_JOIN, which "
             "`thinwire invite` prints on the listener's machine"
         )
+    _check_run_options(join_options)
+    _check_sync(join_options, script)
+    _check_speed(join_options.speed, script)
+    _check_ddp_settings(script)
+    _check_single_machine(command)
+
+
+def _check_run_options(join_options: JoinOptions) -> None:
+    """Raises a ConfigError if `--own-data`, `--batch` or `--fresh` does not suit this machine."""
     if join_options.is_elastic and (join_options.own_data or join_options.batch == "keep"):
         option = "--own-data" if join_options.own_data else "--batch keep"
         if join_options.is_client:
@@ -270,15 +292,23 @@ def check(join_options: JoinOptions, command: list[str], options: Mapping[str, A
             "--batch split needs the same data on all machines, so it does not go with --own-data; "
             "leave out one of them"
         )
-    _check_sync(join_options, options)
-    if join_options.speed is not None and not 1e-6 <= join_options.speed <= 1e6:
+
+
+def _check_speed(speed: float | None, script: ScriptOptions) -> None:
+    if speed is None:
+        return
+    if not 1e-6 <= speed <= 1e6:
         raise ConfigError(
-            f"--speed {join_options.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
+            f"--speed {speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
             "machine whose steps take four times as long"
         )
-    if join_options.speed is not None and isinstance(options["arguments"].get("H"), tuple):
+    if script.has_schedule:
         raise ConfigError("--speed does not go with a schedule for --H; give a number, or auto")
-    settings = options["settings"]
+
+
+def _check_ddp_settings(script: ScriptOptions) -> None:
+    """Raises a ConfigError for a setting that only DDP mode has."""
+    settings = script.settings
     for option, is_set in (
         ("--ranks-per-worker", "ranks_per_worker" in settings),
         ("--set fragments", settings.get("fragments", 1) != 1),
@@ -286,6 +316,10 @@ def check(join_options: JoinOptions, command: list[str], options: Mapping[str, A
     ):
         if is_set:
             raise ConfigError(f"{option} does not go with --join or --listen; leave it out")
+
+
+def _check_single_machine(command: list[str]) -> None:
+    """Raises a ConfigError if the command itself spans several machines."""
     # The arguments after the script's name belong to the script, and may mean anything.
     launcher = " ".join(takewhile(lambda word: not word.endswith(".py"), command))
     match = _NUM_MACHINES_OPTION.search(launcher)
@@ -302,10 +336,8 @@ def check_min_bits(bits: float) -> None:
         raise ConfigError(f"--min-bits {bits:g}: give one of {', '.join(map(str, WIDTHS))}")
 
 
-def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
-    asks_for_local_steps = (
-        join_options.sync == "updates" or options["preset"] or options["arguments"]
-    )
+def _require_synchronous_steps(join_options: JoinOptions, script: ScriptOptions) -> None:
+    asks_for_local_steps = join_options.sync == "updates" or script.preset or script.arguments
     if asks_for_local_steps or join_options.batch == "keep" or not join_options.by_port:
         raise ConfigError(
             "--min-bits is for synchronous steps, but the other options select local steps. Leave "
@@ -313,7 +345,7 @@ def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, 
         )
 
 
-def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
+def _check_sync(join_options: JoinOptions, script: ScriptOptions) -> None:
     """Raises a ConfigError if `--sync` or `--min-bits` is invalid or conflicts with an option."""
     if join_options.sync not in (None, "gradients", "updates"):
         raise ConfigError(
@@ -321,7 +353,7 @@ def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
         )
     if join_options.min_bits is not None:
         check_min_bits(join_options.min_bits)
-        _require_synchronous_steps(join_options, options)
+        _require_synchronous_steps(join_options, script)
     if join_options.sync != "gradients":
         return
     if not join_options.by_port:
@@ -329,7 +361,7 @@ def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
             "--sync gradients needs a listener, since a folder or a bucket is too slow for an "
             "exchange in every step: give --listen PORT on the first machine"
         )
-    if options["preset"] or options["arguments"]:
+    if script.preset or script.arguments:
         raise ConfigError(
             "--H, --preset and a preset's arguments are for local steps, so they do not go "
             "with --sync gradients; leave out one of them"

@@ -16,13 +16,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from thinwire.base.command import VARIABLE
 from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.cli.invitation import Invitation
@@ -32,8 +30,9 @@ from thinwire.cli.join.child import has_exited
 from thinwire.cli.join.command import redact_secrets
 from thinwire.cli.join.fast_forward import remove_fast_forward_files
 from thinwire.cli.join.host import Admission, Command
-from thinwire.cli.join.machine import RealHost, run_machine
+from thinwire.cli.join.machine import RealHost, RunAccess, open_run, run_machine
 from thinwire.cli.join.options import JoinOptions, parse_join_options, parse_peer_port
+from thinwire.cli.script_options import ScriptOptions
 from thinwire.coordination.machine.channel import STOPPING, FolderChannel
 from thinwire.errors import ConfigError
 from thinwire.sync.connect.sidecar import Ending, Request
@@ -57,18 +56,19 @@ class _SidecarHost(RealHost):
     """A `Host` whose command is already running, and cannot be restarted."""
 
     def __init__(
-        self, invitation: Invitation, parent: int, started: threading.Event, *arguments: Any
+        self, access: RunAccess, request: Request, key: Path, invitation: Invitation
     ) -> None:
-        super().__init__(*arguments)
-        self.parent = parent
+        super().__init__(access, request.experiment, ScriptOptions())
+        self.parent = request.parent
+        self.key = key
         self.invitation = invitation
-        self._started = started
+        self._has_started = False
 
     @contextmanager
     def new_command(self) -> Iterator[Command]:
-        if self._started.is_set():  # An event, since `run_machine` may create several hosts.
+        if self._has_started:
             raise ConfigError("the run has changed; see the log. Call connect() again")
-        self._started.set()
+        self._has_started = True
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             yield _Parent(self, FolderChannel(Path(folder)))
 
@@ -98,7 +98,8 @@ class _Parent:
         host = self._host
         host.greet(admission)
         host.traffic.on_count = self.channel.publish_traffic
-        options = json.loads(host.environment(admission, self.channel.folder)[VARIABLE])
+        join = host.join_record(admission, self.channel.folder)
+        options = {"key": str(host.key.resolve()), "join": join}
         _send_to_parent("ready", options, host.invitation.text)
         REAL.start_thread(self._await_ending, "thinwire-parent")
         REAL.start_thread(self._await_death, "thinwire-parent")
@@ -163,14 +164,8 @@ def _serve(request: Request) -> None:
         else:
             key = stack.enter_context(user_invitation.key_file())
         invitation = user_invitation or invitation_in(Path(options.where))
-
-        def variables(join: dict[str, Any]) -> dict[str, str]:
-            return {VARIABLE: json.dumps({"key": str(key.resolve()), "join": join})}
-
-        new_host = partial(_SidecarHost, invitation, request.parent, threading.Event())
-        run_machine(
-            options, request.experiment, key, [], variables, None, invitation.alternatives, new_host
-        )
+        access = open_run(options, key, invitation.alternatives)
+        run_machine(access, _SidecarHost(access, request, key, invitation))
 
 
 def _main() -> None:
