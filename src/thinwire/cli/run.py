@@ -14,6 +14,7 @@ import typer
 from thinwire.base.command import SETTINGS
 from thinwire.cli.hosts.ssh import HostOptions
 from thinwire.cli.invitation import take_from_environment
+from thinwire.cli.modes.checks import check_settings
 from thinwire.cli.modes.ddp import run_in_ddp_mode
 from thinwire.cli.modes.request import RunRequest
 from thinwire.cli.script_options import ScriptOptions
@@ -328,5 +329,7 @@ def _list_workspace(request: RunRequest) -> NoReturn:
     hosts = request.hosts
     if not hosts.names:
         raise ConfigError("--dry-run lists what the machines of --hosts would get; add that option")
+    if request.script.preset:
+        check_settings(request.script)
     typer.echo("\n".join(Workspace(request.command, hosts.included, hosts.variables).lines()))
     raise typer.Exit

@@ -115,6 +115,16 @@ def test_a_dry_run_lists_all_that_is_sent_and_calls_no_host(capsys, monkeypatch)
     assert "not without --send: .env" in lines
 
 
+def test_a_dry_run_refuses_an_unknown_preset(capsys) -> None:
+    write({"a.py": ""})
+    options = ["--hosts", "nobody.invalid", "--dry-run", "--preset", "isolco"]
+    with pytest.raises(SystemExit) as end:
+        main(["run", *options, "python", "a.py"])
+    printed = capsys.readouterr()
+    assert (end.value.code, printed.out) == (2, "")
+    assert "choose from qsparse_local_sgd" in printed.err
+
+
 def test_the_home_folder_and_missing_things_are_refused(monkeypatch) -> None:
     with pytest.raises(ConfigError, match="your whole home folder"):
         Workspace(["python"], [Path("../..")])
