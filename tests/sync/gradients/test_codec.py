@@ -100,7 +100,7 @@ def test_for_adam_rounding_adds_little_variance_to_a_noisy_gradient(bits: int, m
 @pytest.mark.parametrize("bits", [4, 1])
 def test_no_direction_of_a_gradient_arrives_late_even_through_an_owner(bits: float) -> None:
     left, right = (torch.linalg.qr(normal(n, (side, 8)))[0] for n, side in enumerate(SHAPE))
-    sizes = 0.5 ** torch.arange(8.0) if bits < 4 else torch.ones(8)
+    sizes = 0.75 ** torch.arange(8.0)
     mean = step(means_for_adam(3), [left * sizes @ right.T] * 3, bits)
     arrived = (left.T @ mean @ right).diagonal() / sizes
     assert arrived.mean() == pytest.approx(1, abs=0.01)
