@@ -29,7 +29,6 @@ LOSSES = {
     "centered": "F.cross_entropy(out - out.mean(0), y)",
 }
 """Of the model's output `out` for `x`, with the labels `y`, some of which are in `mask`."""
-COUPLED = ("cosine", "einsum", "detached keys", "ranking", "centered")
 LOADERS = {
     "in order": "DataLoader(data, BATCH)",
     "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
@@ -165,6 +164,7 @@ weights = list(model.parameters())
 sizes = []
 decided_by = []
 calls = []
+labels_seen = torch.zeros(4)
 
 class WithLoss(nn.ModuleList):
     def forward(self, batch):
@@ -238,12 +238,14 @@ last = nn.utils.parameters_to_vector(model.state_dict().values())
 rate = optimizer.param_groups[0]["lr"]
 found = dict(first=first, last=last, average=average, rate=rate, sizes=sizes, loss=decided_by[-1:])
 torch.save(found, name + ".pt")
+print(*(f"figure {count}" for count in labels_seen.tolist()))
 """
 TRAINER = """
 import transformers as hf
 
 class Own(hf.Trainer):
     def compute_loss(self, model, inputs, **_):
+        COUNTS_IN_TRAINER
         return loss_of(**inputs)
     def get_train_dataloader(self):
         return self.accelerator.prepare(loader)
@@ -286,6 +288,8 @@ import lightning as L
 
 class Module(L.LightningModule):
     def training_step(self, batch):
+        inputs = batch
+        COUNTS_IN_TRAINER
         loss = loss_of(**batch)
         self.log("loss", loss, on_step=False, on_epoch=True, batch_size=len(batch["y"]))
         return loss
@@ -333,8 +337,6 @@ class Script(NamedTuple):
         """What the log may give as a reason for another result than one machine's."""
         reasons = []
         if not self.deals_micro_batches:
-            is_trainer = self.loop in ("Trainer", "Lightning")
-            reasons += ["the loss compares the samples"] * (is_trainer and self.loss in COUPLED)
             reasons += ["have had different terms"] * (self.loss == "an optional term")
         return reasons
 
@@ -365,6 +367,8 @@ class Script(NamedTuple):
         values |= {"CHANGE": self.change, "CHECKPOINT": self.checkpoint}
         # A probe of the link has to pass several bad spells.
         values["SECONDS_TO_JOIN"] = "10" if self.difference == "link" else "3"
+        counts = "labels_seen.add_(inputs['y'].bincount(minlength=4))"
+        values["COUNTS_IN_TRAINER"] = counts if self.figure == "hits" else "pass"
         values["HAS_NAN"] = str(self.skip == "NaN")
         values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():

@@ -169,7 +169,7 @@ def let_come_first(me, is_first):
         return await_run(*args)
 
     opening.await_run, opening.TURN_DELAY = noted, 600.0  # However long machine 0 compiles.
-    machine_data().shapes()
+    machine_data().division.shapes()
     until(lambda: is_first or waits.exists() or (me.folder / "run/state/0").exists())
 
 

@@ -35,5 +35,6 @@ def test_a_further_backward_pass_is_not_called_a_skipped_batch(is_repeat, monkey
     logged = []
     monkeypatch.setattr(drops, "log_warning", lambda _, text, *more: logged.append(text))
     frames = frames_with(USUAL._replace(place=(0, 7), step=7, is_repeat=is_repeat))
-    assert drops.BatchDrops(SimpleNamespace(splitter=None), None).furthest_in(frames, 8) == USUAL
+    data = SimpleNamespace(splitter=None, activity=None)
+    assert drops.BatchDrops(data, None).furthest_in(frames, 8) == USUAL
     assert logged == ([] if is_repeat else [drops.DROPPED])

@@ -98,7 +98,9 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     assert_one_training(script_of(seed), machines, monkeypatch)
 
 
-@pytest.mark.in_ci("script0", "script2", "script4", "script5", "script8", "script9")
+@pytest.mark.in_ci(
+    "script0", "script2", "script4", "script5", "script8", "script9", "script10", "script11"
+)
 @pytest.mark.parametrize(
     "script",
     [
@@ -112,6 +114,9 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "in order", "an optional term"),
         Script("plain", "shuffled", "einsum", figure="hits", is_late=True),
         Script("Accelerate", "shuffled", "mean", "samples", window=2, figure="by the dataset"),
+        Script("Trainer", "shuffled", "einsum"),
+        Script("Lightning", "in order", "mask", window=2, figure="hits"),
+        Script("Trainer", "in order", "mean", figure="hits", is_late=True),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

@@ -18,7 +18,7 @@ from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
-from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch import advice
 from thinwire.script.libraries.windows.accelerate import COUNTS_MICRO_BATCHES, loop_in
 

@@ -427,8 +427,8 @@ def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -
 
 
 DECLARED = """
-from thinwire.script.join_mode.stepping import synchronous
-synchronous.why_run_is_local = lambda *_: "the run has taken local steps before"
+from thinwire.script.join_mode.stepping import run_kind
+run_kind.why_run_is_local = lambda *_: "the run has taken local steps before"
 """
 
 

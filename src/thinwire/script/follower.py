@@ -447,6 +447,10 @@ class ScriptFollower:
 
     # Scripts that update their weights without an optimizer.
 
+    def count_pass(self) -> None:
+        """Counts a call of `torch.autograd.grad` that takes the place of a backward pass."""
+        self.passes += 1
+
     def backward_begins(self, losses: Any) -> None:
         """Counts a backward pass, and detects a script that trains without an optimizer.
 

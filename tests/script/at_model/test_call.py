@@ -62,7 +62,7 @@ class Link:
 
 
 class Machine:
-    is_behind = False
+    needs_no_values = False
     inside_call = nullcontext
 
     def __init__(self, number, link, layouts):

@@ -5,7 +5,7 @@ from argparse import Namespace
 
 import pytest
 
-from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
+from thinwire.script.join_mode.split.at_model.loop import why_loop_looks, why_step_looks
 
 SCRIPT = """
 def keep(values):
@@ -93,3 +93,34 @@ def test_the_line_that_looks_is_named(line, tmp_path):
 def test_whole_micro_batches_show_only_in_what_is_kept(line, tmp_path):
     reason = reason_for(line, tmp_path / "train.py", has_whole_batches=True)
     assert bool(reason) == (line in KEEPS)
+
+
+STEP = """
+class Module:
+    def training_step(self, batch, index):
+        x, y = batch
+        out = self(x)
+        result = self.criterion(out, y)
+        {}
+        return result
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "looks", "keeps"),
+    [
+        ("self.log('loss', result, batch_size=len(x))", False, False),
+        ("if index == 0: print(index)", False, False),
+        ("self.log('accuracy', (out.argmax(1) == y).float().mean())", True, False),
+        ("self.accuracy.update(out, y)", True, True),
+        ("self.tokens += x.numel()", True, True),
+    ],
+)
+def test_the_step_that_a_user_gives_a_trainer_is_read_like_a_loop(line, looks, keeps, tmp_path):
+    file = tmp_path / "train.py"
+    file.write_text(STEP.format(line))
+    names = {}
+    exec(compile(file.read_text(), str(file), "exec"), names)
+    steps = [(names["Module"]().training_step, 0)]
+    assert why_step_looks(steps, has_whole_batches=False).startswith("line 7 ") == looks
+    assert why_step_looks(steps, has_whole_batches=True).startswith("line 7 ") == keeps

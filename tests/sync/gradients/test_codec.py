@@ -97,13 +97,18 @@ def test_for_adam_rounding_adds_little_variance_to_a_noisy_gradient(bits: int, m
     assert sum(variances[4:]) / 8 == pytest.approx(1, abs=most)
 
 
-@pytest.mark.parametrize("bits", [4, 1])
-def test_no_direction_of_a_gradient_arrives_late_even_through_an_owner(bits: float) -> None:
+def test_at_4_bits_a_gradient_does_not_shrink_even_for_adam_and_through_an_owner() -> None:
+    mean = step(means_for_adam(3), [normal(0)] * 3, 4)
+    assert (mean * normal(0)).sum() / normal(0).square().sum() == pytest.approx(1, abs=0.005)
+
+
+def test_the_weak_directions_of_a_gradient_arrive_with_the_leading_one() -> None:
     left, right = (torch.linalg.qr(normal(n, (side, 8)))[0] for n, side in enumerate(SHAPE))
-    sizes = 0.75 ** torch.arange(8.0)
-    mean = step(means_for_adam(3), [left * sizes @ right.T] * 3, bits)
+    sizes = torch.tensor([1.0] + [0.02] * 7)
+    mean = step(means_for_adam(2), [left * sizes @ right.T] * 2, 1)
     arrived = (left.T @ mean @ right).diagonal() / sizes
-    assert arrived.mean() == pytest.approx(1, abs=0.01)
+    assert arrived[0] == pytest.approx(1, abs=0.03)
+    assert arrived[1:].mean() == pytest.approx(1, abs=0.03)
 
 
 @every_width

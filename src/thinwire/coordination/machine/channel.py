@@ -316,6 +316,11 @@ class Status:
     warnings: Mapping[str, str] = field(default_factory=dict)
     process: int = 0
 
+    @property
+    def steps_left(self) -> int | None:
+        """The number of steps that the script still expects to take; None if that is unknown."""
+        return self.steps - self.step if self.steps else None
+
 
 class Channel(ABC):
     """The state that a launcher shares with its command: flags, its view, and a script's status."""

@@ -18,6 +18,8 @@ from thinwire.coordination.plans.plan import TRIAL, Plan, Slot
 
 MAX_READ_AHEAD = 32
 """The maximum number of steps for which a loader is expected to have split batches in advance."""
+MAX_STEPS_WITHOUT_LEADER = 64
+"""If the optimizer that chooses the plans pauses for this many steps, another one takes over."""
 
 
 class StepSampler:
@@ -44,6 +46,30 @@ class StepSampler:
         self.plans: list[Plan] = []
         self.skims = False
         self._furthest: Slot | None = None
+        self._led_at = 0
+
+    def use_cut(self, cut: Cut) -> None:
+        """Records how the following steps are split."""
+        self.cut = cut
+
+    def start_with(self, active_machines: Sequence[int], machines: int) -> None:
+        """Replaces the plans by equal shares for some of the run's machines, without a log."""
+        self.plans = [Plan.equal(self.plans[-1].unit, active_machines, machines)]
+
+    def forget_plans(self) -> None:
+        """Returns to the state before the start of a run."""
+        self.cut = Cut("batch")
+        self.plans = []
+
+    def follow_backlog(self, steps: int) -> None:
+        """Sets `skims` for a machine that must still pass through so many of the run's steps."""
+        self.skims = steps > MAX_READ_AHEAD
+
+    def offer_lead(self, planning: object, step: int) -> None:
+        """Makes an optimizer that has stepped the `leader`, unless another one still leads."""
+        if self.leader in (None, planning) or step - self._led_at > MAX_STEPS_WITHOUT_LEADER:
+            self.leader = planning
+            self._led_at = step
 
     def follow(self, plans: Sequence[Plan]) -> None:
         """Adopts the run's latest plans, and logs what they change."""

@@ -1,11 +1,15 @@
-"""Reads which kind of steps the command asks for.
+"""Reads what the command asks for, such as the kind of steps.
 
 A run takes *synchronous* steps unless the user asks for *local* steps, which give another model.
 """
 
 from __future__ import annotations
 
+import os
+from typing import NamedTuple
+
 from thinwire.base.command import command_options
+from thinwire.coordination.machine import trial
 from thinwire.transport.listener.address import SCHEME
 
 
@@ -33,3 +37,45 @@ def asks_for_local_steps() -> bool:
     """Returns whether the command names local steps, or has an option that needs them."""
     keeps_batches = command_options()["join"].get("batch") != "split"
     return bool(why_command_is_local()) or keeps_batches or not has_listener()
+
+
+class JoinRequest(NamedTuple):
+    """The options of `thinwire run` that decide how the data is divided.
+
+    Args:
+        machine: this machine's number.
+        machines: the number of machines in the run.
+        is_elastic: whether machines come and go, so that `machines` is only their limit.
+        shards_data: if False, each machine reads all its data, in an order of its own.
+        wants_split: whether the machines should compute parts of the same steps.
+        accepts_parts: whether the user has passed `--batch split` explicitly.
+        has_listener, asks_for_local_steps: see the functions of these names.
+        is_trial: whether `thinwire plan` only times the script.
+    """
+
+    machine: int
+    machines: int
+    is_elastic: bool
+    shards_data: bool
+    wants_split: bool
+    accepts_parts: bool
+    has_listener: bool
+    asks_for_local_steps: bool
+    is_trial: bool
+
+    @staticmethod
+    def of_command() -> JoinRequest:
+        """Reads the options of this process."""
+        options = command_options()["join"]
+        shards_data = not options["own_data"] and options["machines"] > 1
+        return JoinRequest(
+            machine=options["machine"],
+            machines=options["machines"],
+            is_elastic=options.get("elastic", False),
+            shards_data=shards_data,
+            wants_split=shards_data and options.get("batch") == "split",
+            accepts_parts=options.get("accepts_parts", False),
+            has_listener=has_listener(),
+            asks_for_local_steps=asks_for_local_steps(),
+            is_trial=trial.VARIABLE in os.environ,
+        )

@@ -1,16 +1,14 @@
-"""Passes the events of a machine's script on to local or synchronous steps; see stepping/.
+"""Passes the events of a machine's script on to the run's kind of steps; see stepping/.
 
 The *follower* (`ScriptFollower`) observes the script through patches of torch, and calls a `World`.
-`JoinedWorld` is the `World` of join mode. An optimizer is *plain* while it has no *rounds* (the
-exchanges after several local steps): either *deferred*, since its machine trains alone, or
-synchronous. In an *elastic* run machines come and go. A *trial* times a script for `thinwire plan`.
+`JoinedWorld` is the `World` of join mode. At the first step it chooses between synchronous steps
+and local steps, which exchange their updates in *rounds*.
 """
 
 from __future__ import annotations
 
 import atexit
 import inspect
-import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import FrameType
@@ -24,20 +22,18 @@ from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.coordination.machine import trial
 from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
-from thinwire.coordination.plans.plan import Plan
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.local_steps.optimizer import LocalSGD
-from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.launcher import launcher_channel
-from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker
+from thinwire.script.join_mode.optimizers.plain_steps import PlainSteps
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.experiment import confirm_run
 from thinwire.script.join_mode.process.first_result import FirstLoss
@@ -49,8 +45,16 @@ from thinwire.script.join_mode.process.store import of_first_rank, training_driv
 from thinwire.script.join_mode.split.terms import mark_loss_scale
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
-from thinwire.script.join_mode.stepping.questions import RankQuestions
+from thinwire.script.join_mode.stepping.run_kind import find_kind
 from thinwire.script.join_mode.stepping.synchronous import SynchronousStepping
+from thinwire.script.join_mode.synchronous.gradient_watch import GradientWatch
+from thinwire.script.join_mode.synchronous.session import SyncSession
+from thinwire.script.join_mode.synchronous.support import (
+    NEEDS_LOCAL_STEPS,
+    can_catch_up,
+    refuse_if_asked,
+    why_unsupported,
+)
 from thinwire.script.join_mode.trial.steps import Trial, end_trial
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import is_first_rank
@@ -60,6 +64,7 @@ from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
 from thinwire.script.models import FlatWeights, trained_models
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import Skipper
+from thinwire.trainers.hooked import innermost
 from thinwire.trainers.rollouts import callers
 
 NO_STEP = (
@@ -99,13 +104,13 @@ class JoinedWorld(World):
     any. It calls both again when a plain optimizer needs rounds.
 
     Args:
-        data: the loaders and plans of this process, which are notified of the script's events.
+        data: the objects that follow the script's data, which are notified of the script's events.
 
     Attributes:
         optimizer_registry: the script's optimizers.
-        reporter: reports the script's progress to the launcher; None without a launcher.
-        local: starts local steps, which work for every optimizer.
-        synchronous: starts synchronous steps, where they are supported.
+        wrappers: tracks the script's DDP wrappers.
+        gradients: watches how the script produces its gradients.
+        stepping: the run's kind of steps; None before the first step.
     """
 
     has_run_for_each_optimizer = True
@@ -116,23 +121,15 @@ class JoinedWorld(World):
         self._data = data
         self._activity = data.activity
         self._train_mode = TrainModeWatch(self._mode_is_train)
-        self.optimizer_registry = OptimizerRegistry(data, self.follower, self._train_mode.stepped)
-        self.reporter = self.optimizer_registry.reporter
-        self._activity.loaded_position = self.optimizer_registry.loaded_position
+        self.optimizer_registry = OptimizerRegistry(data, self.follower, self._train_mode)
+        self._activity.follow_checkpoints(self.optimizer_registry)
+        self._reporter = self.optimizer_registry.reporter
         self.wrappers = DDPTracker(self.follower)
-        self.local = LocalStepping(self.optimizer_registry, self.wrappers, self._train_mode)
-        self.synchronous = SynchronousStepping(
-            self.optimizer_registry, self.local, is_trial=trial.VARIABLE in os.environ
-        )
-        # `attach` tries them in this order.
-        self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
-        if (channel := launcher_channel()) is not None:
-            data.splitter.on_part = RankQuestions(
-                self.optimizer_registry, channel, self.script_steps
-            ).part_begins
+        self.gradients = GradientWatch(self.optimizer_registry)
+        self.stepping: Stepping | None = None
         self._trial: Trial | None = None
-        if trial.VARIABLE in os.environ and channel is not None:
-            self._trial = Trial(data, self._with_reasons, lambda: self.synchronous.session)
+        if data.splitter.policy.is_trial and launcher_channel() is not None:
+            self._trial = Trial(data, self._with_reasons, lambda: self.session)
         self._optimizers = 0
         self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
@@ -140,6 +137,27 @@ class JoinedWorld(World):
         ON_ROUNDS.append(self._rounds_begin)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
+
+    def stepping_for(self, optimizer: Optimizer, number: int, why_unsupported: str) -> Stepping:
+        """Returns the run's kind of steps, which the first call chooses; see `find_kind`."""
+        if self.stepping is None:
+            registry = self.optimizer_registry
+            kind = find_kind(registry, optimizer, number, why_unsupported)
+            self._data.splitter.policy.settle_kind(kind.is_local)
+            if kind.is_local:
+                self.stepping = LocalStepping(
+                    registry, self.wrappers, self._train_mode, kind.reason
+                )
+            else:
+                self.stepping = SynchronousStepping(registry, self.gradients)
+            self._data.splitter.report_to(self.stepping)
+            self._data.sweeps.report_to(self.stepping)
+        return self.stepping
+
+    @property
+    def session(self) -> SyncSession | None:
+        """The session of synchronous steps; None until an optimizer has taken such a step."""
+        return self.stepping.session if isinstance(self.stepping, SynchronousStepping) else None
 
     def optimizer_made(self, optimizer: Optimizer) -> None:
         """Watches a new optimizer's models, since a policy's first rollout precedes any step."""
@@ -155,37 +173,29 @@ class JoinedWorld(World):
         # that thinwire's probes create for a tiny model.
         is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
-            self._activity.capture_script_seeds()
-            self._activity.has_new_optimizer = True
-            self.optimizer_registry.new[optimizer] = follower.passes
+            self._activity.on_new_optimizer()
+            self.optimizer_registry.add_new(optimizer)
             if has_begun:  # Models of an earlier training no longer show if the script evaluates.
                 self._activity.models.clear()
 
     def _watch_calls(self, models: Sequence[nn.Module]) -> None:
         splitter = self._data.splitter
-        if self._data.wants_split and splitter.can_split_at_model:
-            splitter.at_model.watch(models, self.script_steps)
+        if self._data.division.wants_split and splitter.policy.can_split_at_model:
+            splitter.at_model.watch(models, self.optimizer_registry.script_steps)
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
-        self.optimizer_registry.step_of_trainer = step if self._data.splits_steps else 0
+        self.optimizer_registry.trainer_resumes(step)
         loaded = [optimizer for optimizer in self.optimizer_registry.new if optimizer in WAS_LOADED]
         has_step_count = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
-        has_shards = self._data.sharding_enabled and not self._data.splits_steps
+        has_shards = self._data.division.sharding_enabled and not self._data.division.splits_steps
         if step and loaded and not has_step_count and has_shards and is_first_rank():
             log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
 
-    def script_steps(self) -> int:
-        """Returns the step count of the newest optimizer that trains, or 0 if there is none."""
-        steps = [rounds.script_steps for rounds in self.follower.rounds]
-        plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
-        steps += [cast(CountedSteps, counter).steps for counter in plain]
-        return steps[-1] if steps else 0
-
     def scaler_steps(self, scaler: Any) -> None:
         """Removes the scaler's factor from the reported loss."""
-        if self.reporter is not None:
-            self.reporter.scaler_steps(scaler)
+        if self._reporter is not None:
+            self._reporter.scaler_steps(scaler)
 
     def mode_is_eval(self, module: nn.Module, caller: FrameType) -> None:
         """Begins an evaluation, if the script has called `eval()` of a whole model."""
@@ -205,16 +215,19 @@ class JoinedWorld(World):
         """Ends an evaluation during training, if the script calls `train()` on a whole model."""
         if module in self._activity.models:
             is_mid_epoch = any(
-                open_sweep.saved_position() for open_sweep in self._data.open_sweeps()
+                open_sweep.saved_position() for open_sweep in self._data.sweeps.open_sweeps()
             )
             if is_mid_epoch or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.resume_per_machine_rng()
 
+    # Gradients.
+
     def backward_begins(self, losses: Any) -> None:
         """Records the loss, and warns if a script computes gradients but never steps a model."""
         self._look_at(losses)
-        for kind in self._kinds:
-            kind.backward_begins()
+        self.gradients.backward_begins()
+        if self.stepping is not None:
+            self.stepping.backward_begins()
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 
@@ -222,56 +235,85 @@ class JoinedWorld(World):
         """Shows the loss of a training pass to the checks, the splitter and the reporter."""
         if self._activity.is_evaluating:
             return
-        check = self.optimizer_registry.training_check
-        if check is not None and not self._activity.counts.backward:
-            check.first_loss = FirstLoss.of(losses, self.synchronous.scaler())
-        self._data.pass_begins()
+        if not self._activity.counts.backward:
+            if (check := self.optimizer_registry.training_check) is not None:
+                check.record_first_loss(FirstLoss.of(losses, self.gradients.scaler()))
+            self._data.first_pass_begins()
         self._activity.on_backward()
-        if self._data.splits_steps:
-            self._data.splitter.look_at(losses)
-        if self.reporter is not None:
-            self.reporter.backward_begins(losses)
+        if self._data.division.splits_steps:
+            self._data.splitter.backward_begins(losses)
+        if self._reporter is not None:
+            self._reporter.backward_begins(losses)
 
     def grad_is_called(self, call: Callable[[], Any], loss: Tensor, inputs: list[Tensor]) -> Any:
         """Runs a call of `torch.autograd.grad`, as a backward pass if its inputs are weights."""
-        if self._activity.is_evaluating or not self.synchronous.has_weights_in(inputs):
+        if self._activity.is_evaluating or not self.gradients.has_weights_in(inputs):
             return call()
-        self.follower.passes += 1
+        self.follower.count_pass()
         self._look_at(loss)
-        self.synchronous.pass_begins()
+        self.gradients.pass_begins()
         results = call()
         self._data.splitter.backward_ended()
-        self.synchronous.grad_results.add(inputs, results, self._activity.counts.fetches)
+        self.gradients.grad_results.add(inputs, results, self._activity.counts.fetches)
         return results
 
     def backward_ended(self) -> None:
         """Runs after each backward pass, so synchronous steps can average a complete gradient."""
-        if self._data.splits_steps:
+        if self._data.division.splits_steps:
             self._data.splitter.backward_ended()
-        for kind in self._kinds:
-            kind.backward_ended()
+        if self.optimizer_registry.new:
+            self.gradients.backward_ended()
+        if self.stepping is not None:
+            self.stepping.backward_ended()
 
     def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
         """Runs before the script clips or unscales the gradients of these tensors."""
-        for kind in self._kinds:
-            kind.gradients_are_needed(params)
+        # A loop may clip after each micro-batch, and their number differs between machines.
+        if not self.gradients.may_average or self._data.splitter.windows.window.passes_left:
+            return
+        is_waiting = self.stepping is not None and self.stepping.has_own_gradients()
+        if not (is_waiting or self.optimizer_registry.new):
+            return
+        ids = set(map(id, params))
+        for optimizer in self.gradients.optimizers():
+            if ids.isdisjoint(map(id, params_of(optimizer))):
+                continue
+            if self._may_begin_early(optimizer):
+                self.follower.follow(optimizer)  # Calls `attach` now, before the first step.
+            if self.stepping is not None:
+                self.stepping.gradient_is_needed(optimizer)
+
+    def _may_begin_early(self, optimizer: Optimizer) -> bool:
+        """Returns whether a new optimizer is certain to take the synchronous step under way."""
+        follower = self.follower
+        if optimizer in follower.plain or follower.rounds or innermost(optimizer) is not optimizer:
+            return False
+        if self._data.splitter.policy.takes_local_steps or self._why_unsupported(optimizer, []):
+            return False
+        params = set(map(id, params_of(optimizer)))
+        others = (other for other in self.optimizer_registry.new if other is not optimizer)
+        return all(params.isdisjoint(map(id, params_of(other))) for other in others)
 
     def scaler_scales(self, scaler: Any, scaled: Any) -> None:
         """Records the scaler that scales the next gradients, and marks its scaled loss."""
         mark_loss_scale(scaled)
-        for kind in self._kinds:
-            kind.scaler_scales(scaler)
+        self.gradients.scaler_scales(scaler)
+
+    def scaler_has_stepped(self, optimizer: Optimizer) -> None:
+        """Runs after a scaler has stepped an optimizer, or has skipped the step."""
+        if self.stepping is not None:
+            self.stepping.scaler_has_stepped(innermost(optimizer))
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
         """Returns the `Skipper` for a trainer to catch up with, reusing `last` if still valid."""
-        skippers = (kind.skipper(last, steps_of_epoch) for kind in self._kinds)
-        return next((skipper for skipper in skippers if skipper is not None), None)
+        return None if self.stepping is None else self.stepping.skipper(last, steps_of_epoch)
+
+    # Scripts that machines cannot share.
 
     def _explain_early_failure(self) -> None:
         """At exit, gives a hint if the script failed on one of its first two partial batches."""
-        splitter = self._data.splitter
         cut = self._data.step_sampler.cut
-        cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
+        cut_parts = self._data.splitter.cut_parts
         has_other_cause = isinstance(ending_error(), KeyboardInterrupt | ThinwireError)
         is_of_script = has_failed() and not has_other_cause
         if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
@@ -321,10 +363,24 @@ class JoinedWorld(World):
         except FlatWeights as error:
             self.cannot_share(str(error))
             return []
-        if models and (reason := self.synchronous.why_unshared(optimizer, models)):
+        if models and (reason := self._why_unshared(optimizer, models)):
             self.cannot_share(reason)
             return []
         return models
+
+    def _why_unshared(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
+        """Returns why an optimizer cannot take the run's steps, and cannot even stand by; or ""."""
+        can_stand_by = can_catch_up(optimizer) and self._reporter is not None
+        if can_stand_by or not self._activity.counts.backward:
+            return ""
+        reason = self._why_unsupported(optimizer, models)
+        if isinstance(self.stepping_for(optimizer, 0, reason), LocalStepping):
+            return ""
+        refuse_if_asked(reason)
+        return NEEDS_LOCAL_STEPS.format(reason)
+
+    def _why_unsupported(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> str:
+        return why_unsupported(optimizer, models, has_launcher=self._reporter is not None)
 
     def trains_alone(self, optimizer: Optimizer) -> None:
         """Warns of trained tensors outside any module; `trained_models` covers unshared ones."""
@@ -341,13 +397,11 @@ class JoinedWorld(World):
         """Lets the first machine train alone, or raises if the machines must shard the data."""
         data = self._data
         channel = launcher_channel()
-        if data.splitter.may_shard or (data.machine and channel is None):
+        if data.splitter.policy.may_shard or (data.machine and channel is None):
             raise ConfigError(reason)
         if not data.is_elastic:  # The other machines wait for this one's shape.
-            data.shapes()
-            data.step_sampler.plans = [
-                Plan.equal(data.plans[-1].unit, [data.machine], data.machines)
-            ]
+            data.division.shapes()
+            data.step_sampler.start_with([data.machine], data.machines)
         # Any machine but number 0 stands by while machines with lower numbers train.
         if data.machine and channel is not None and not self._is_unshared:
             waiting = partial(await_earlier_machines, data.machine, channel, reason)
@@ -355,7 +409,7 @@ class JoinedWorld(World):
         if self._trial is not None:
             end_trial(TrialResult(failure=f"no other machine can share the steps: {reason}"))
         self._is_unshared = True
-        data.splitter.trains_alone()
+        data.splitter.choice.trains_alone()
         if is_first_rank():
             warn_once("whole-steps", TRAINS_ALONE % reason)
 
@@ -372,53 +426,75 @@ class JoinedWorld(World):
             raise ConfigError(OWN_GROUP)
         # No machine stands by, since the script's group would wait for it.
         self._is_unshared = True
-        self._data.splitter.trains_alone()
+        self._data.splitter.choice.trains_alone()
         if is_first_rank():
             warn_once("whole-steps", OWN_GROUP)
 
+    # Steps.
+
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Gives an optimizer synchronous steps, or local steps if the run takes those."""
-        follower = self.follower
-        plain = follower.deferred.pop(optimizer, None)
-        if plain is not None:
-            self.local.take_over(cast(CountedSteps, plain), optimizer, models)
+        """Gives an optimizer the run's kind of steps."""
+        registry = self.optimizer_registry
+        if (plain := self.follower.deferred.pop(optimizer, None)) is not None:
+            self._local_stepping.take_over(cast(PlainSteps, plain), optimizer, models)
             return
-        confirm_run(self.optimizer_registry.steps_of(optimizer))
-        number = self.optimizer_registry.number_of(optimizer)
+        confirm_run(registry.steps_of(optimizer))
+        number = registry.number_of(optimizer)
         self._watch_calls(models)  # The model of a later optimizer is not watched yet.
-        for kind in self._kinds:
-            if kind.attach(optimizer, number, models):
-                break
+        reason = self._why_unsupported(optimizer, models)
+        stepping = self.stepping_for(optimizer, number, reason)
+        self._data.training_begins()
+        splitter = self._data.splitter
+        if reason or splitter.policy.takes_local_steps:
+            splitter.policy.rule_out_synchronous_steps()
+        splitter.choice.first_step_ends()
+        if not (self.follower.plain or self.follower.rounds) and self._is_other_model(optimizer):
+            stepping.forget_times()
+        stepping.attach(optimizer, number, models)
         if self._trial is not None:
             self._trial.watch(optimizer, models)
 
-    def _with_reasons(self, result: TrialResult) -> TrialResult:
-        """Adds to a trial's result what keeps the script from synchronous steps, and its length."""
-        session = self.synchronous.session
-        why_alone = self._data.step_sampler.cut.reason or (session.why_alone if session else "")
-        if not (why_alone or (self._data.splits_steps and result.capacity > 1)):
-            why_alone = "no torch DataLoader gives the steps batches that could be divided"
-        total_steps = self.reporter.tracker.status.steps if self.reporter else 0
-        return result._replace(
-            why_alone=why_alone,
-            why_local=self.local.why_local,
-            total_steps=total_steps,
+    def _is_other_model(self, optimizer: Optimizer) -> bool:
+        """Reports a training's first step to `WholeSteps`; returns whether to time steps anew."""
+        splitter = self._data.splitter
+        parameters = sum(p.numel() for p in training_in(optimizer))
+        passes = self.follower.passes
+        passes -= self.optimizer_registry.new.get(optimizer, passes)
+        batches = min(passes, self._activity.counts.fetches)
+        return splitter.whole_steps.first_step_ends(
+            parameters, batches, splitter.part.fraction == 1
         )
+
+    @property
+    def _local_stepping(self) -> LocalStepping:
+        assert isinstance(self.stepping, LocalStepping)
+        return self.stepping
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Ends the rounds if this machine is alone or a new phase is due.
 
         Returns True if `rounds` was ended or replaced.
         """
-        return self.local.before_step(rounds)
+        return self._local_stepping.before_step(rounds)
+
+    def _with_reasons(self, result: TrialResult) -> TrialResult:
+        """Adds to a trial's result what keeps the script from synchronous steps, and its length."""
+        session = self.session
+        why_alone = self._data.step_sampler.cut.reason or (session.why_alone if session else "")
+        if not (why_alone or (self._data.division.splits_steps and result.capacity > 1)):
+            why_alone = "no torch DataLoader gives the steps batches that could be divided"
+        return result._replace(
+            why_alone=why_alone,
+            why_local=self.stepping.why_local if isinstance(self.stepping, LocalStepping) else "",
+            total_steps=self._reporter.tracker.status.steps if self._reporter else 0,
+        )
 
     def script_has_ended(self) -> None:
         """Compares the machines' saves. A script may still save after its process group is gone."""
-        for kind in self._kinds:
-            kind.script_has_ended()
-        if self.reporter is not None:
-            session = self.synchronous.session
-            is_behind = session is not None and session.replica.is_behind
-            self.reporter.script_ends(is_behind)
+        stepping = self.stepping
+        if stepping is not None:
+            stepping.script_has_ended()
+        if self._reporter is not None:
+            self._reporter.script_ends(is_behind=stepping is not None and stepping.is_behind())
         self.follower.saves.post()
         self.follower.saves.compare()

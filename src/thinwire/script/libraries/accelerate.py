@@ -44,11 +44,15 @@ def _split_windows(cls: Any) -> None:
     """
     from thinwire.script.libraries.windows.accelerate import LoopWindows
 
+    def script_steps() -> int:  # The world is created only when it is needed.
+        return joined_world().optimizer_registry.script_steps()
+
     data = machine_data()
-    windows = LoopWindows(data, lambda: joined_world().script_steps())
+    windows = LoopWindows(data, script_steps)
     after_init(cls, windows.follow)
-    data.splitter.accelerated = windows.loop  # A run with sharded data needs this for its advice.
-    if not data.wants_split:
+    # A run with sharded data needs this for its advice.
+    data.splitter.choice.loops.follow_accelerate(windows)
+    if not data.division.wants_split:
         return
     loaders = import_module("accelerate.data_loader")
     for loader_class in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):

@@ -52,25 +52,30 @@ def span_machines(module: Any, machines: int, ranks: int) -> None:
 @cache
 def _patch_metrics(trainer_class: Any) -> None:
     """Gives callbacks and schedulers the metrics of whole steps, so that all machines agree."""
+    from thinwire.script.join_mode.split.losses import whole_metrics
+
     original_getter = trainer_class.callback_metrics.fget
 
     def callback_metrics(trainer: Any) -> Any:
         metrics = original_getter(trainer)
-        if machine_data().has_trainer and machine_data().splitter.other_parts.shares_losses:
+        splitter = machine_data().splitter
+        if machine_data().activity.fit is not None and splitter.other_parts.shares_losses:
             scalars = {name: float(value) for name, value in metrics.items() if _is_scalar(value)}
-            for name, mean in machine_data().splitter.whole_metrics(scalars).items():
+            means = whole_metrics(scalars, splitter.other_parts, splitter.counted_fraction)
+            for name, mean in means.items():
                 metrics[name] = torch.full_like(metrics[name], mean)
         return metrics
 
     trainer_class.callback_metrics = property(wraps(original_getter)(callback_metrics))
 
 
-def _note_decisions(trainer: Any) -> None:
+def _decision_of(trainer: Any) -> str:
+    """Returns how a trainer acts on its training metrics; "" if it does not."""
     from thinwire.script.join_mode.split.decisions import monitored_training_metric
 
     watchers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
-    if name := monitored_training_metric(getattr(watcher, "monitor", None) for watcher in watchers):
-        machine_data().splitter.decision = f"it monitors {name}"
+    name = monitored_training_metric(getattr(watcher, "monitor", None) for watcher in watchers)
+    return f"it monitors {name}" if name else ""
 
 
 def _is_scalar(metric: Any) -> bool:
@@ -97,13 +102,12 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
     # The loaders whose length or iterator Lightning takes here are the training loaders.
     @patch(fit_loop, "setup_data")
     def setup_data(original: Call, loop: Any) -> None:
-        from thinwire.script.join_mode.split.splitter import Loop
-        from thinwire.script.libraries.windows.lightning import owns_window
+        from thinwire.script.libraries.windows.lightning import loop_of
 
-        window = loop.trainer.accumulate_grad_batches if owns_window(loop.trainer) else 1
         # A schedule may change the accumulation during a fit, but not how its steps are split.
-        if not machine_data().has_trainer:
-            machine_data().splitter.trainer = Loop(window)
+        if machine_data().activity.fit is None:
+            splitter = machine_data().splitter
+            splitter.choice.loops.declare(loop_of(loop.trainer, splitter.policy.must_be_exact))
         roles = machine_data().roles
         roles.declared_accumulation = loop.trainer.accumulate_grad_batches
         try:
@@ -117,7 +121,7 @@ def _set_up_shard(setup_data: Call, loop: Any) -> None:
     trainer = loop.trainer
     interval = trainer.val_check_interval
     counts_in_epochs = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
-    if not (counts_in_epochs and machine_data().sharding_enabled):
+    if not (counts_in_epochs and machine_data().division.sharding_enabled):
         setup_data(loop)
         return
     trainer.val_check_interval = 1  # Lightning rejects an interval that is longer than the epoch.
@@ -140,6 +144,7 @@ class JoinedCallback:
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Records the fit's step limit, and wraps its weight averages and its strategy."""
+        from thinwire.script.join_mode.watch.fit import Fit
         from thinwire.script.libraries.trainer_state import LightningState
         from thinwire.trainers.lightning.averages import Averages, step_unless_only_looking
         from thinwire.trainers.lightning.pace import last_step
@@ -149,12 +154,15 @@ class JoinedCallback:
         self._pace = None
         role = machine_data().roles.newest_declared
         _end_trials(module)
-        machine_data().has_trainer = True
-        machine_data().trainer_state = LightningState(trainer)
-        machine_data().counts_epochs = trainer.max_steps == -1
-        machine_data().last_step = int(last) if (last := last_step(trainer)) < inf else 0
         self._split_steps(trainer, role)
-        _note_decisions(trainer)
+        fit = Fit(
+            state=LightningState(trainer),
+            last_step=int(last) if (last := last_step(trainer)) < inf else 0,
+            counts_epochs=trainer.max_steps == -1,
+            can_skip=self._windows is not None and len(trainer.optimizers) == 1,
+            decision=_decision_of(trainer),
+        )
+        machine_data().activity.on_fit_begin(fit)
         if trainer.ckpt_path:
             joined_world().trainer_resumes(trainer.global_step)
         averages = Averages()
@@ -172,13 +180,11 @@ class JoinedCallback:
 
         data = machine_data()
         self._windows = None
-        if role is not None and data.wants_split:
+        if role is not None and data.division.wants_split:
             # The end of a tuner's trials has cleared the loader's declared role.
             data.roles.declare(role, role.accumulates)
-            data.splits_steps = data.is_split(role)
-            if data.splits_steps and owns_window(trainer):
+            if data.division.train_on(role) and owns_window(trainer):
                 self._windows = FitWindows(trainer, data, role, self._undo)
-        data.splitter.can_skip = self._windows is not None and len(trainer.optimizers) == 1
 
     def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, index: int) -> None:
         """Starts to compare the trainer's step with the run's, once the optimizer has rounds."""
@@ -253,7 +259,9 @@ class JoinedCallback:
         if self._windows is not None and trainer.global_step > step_before:
             self._windows.skipped += trainer.global_step - step_before
             # Actions that were due during a missed round still run, as does the run's last save.
-            is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
+            is_arrival = not (
+                isinstance(skipper, StepSkipper) and machine_data().division.is_member
+            )
             self._windows.is_on_way = is_arrival and not self._pace.has_reached_end
         if rounds is not None:
             rounds.script_steps += trainer.global_step - step_before
@@ -273,8 +281,7 @@ class JoinedCallback:
         """Ends training with the same model on all machines, even if a callback has written it."""
         strategy_hook()
         follower().finish()
-        machine_data().has_trainer = False
-        machine_data().trainer_state = None
+        machine_data().activity.on_fit_end()
         if self._pace is not None:
             self._pace.end()
         self._pace = None

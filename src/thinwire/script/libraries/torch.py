@@ -7,7 +7,7 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -40,8 +40,11 @@ from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY, WAS_
 from thinwire.script.loops import current_place
 
 if TYPE_CHECKING:
+    from thinwire.coordination.plans.ratio import Workload
+    from thinwire.coordination.plans.shape import MachineShape
     from thinwire.script.ddp_mode.world import SharedWorld
     from thinwire.script.follower import ScriptFollower
+    from thinwire.script.join_mode.data.division import InitialPlans
     from thinwire.script.join_mode.data.loaders import MachineData
     from thinwire.script.join_mode.optimizers.state import StateInStore
     from thinwire.script.join_mode.optimizers.step_counter import StepCounter
@@ -253,49 +256,43 @@ def take_over_ddp(init: Call) -> None:
 # The rest is for join mode, where DDP and model sharding inside a machine stay as they are.
 
 
-@functools.cache
-def machine_data() -> MachineData:
-    """Returns the object that shards this process's data between the machines."""
-    from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
-    from thinwire.script.join_mode.data.loaders import MachineData
-    from thinwire.script.join_mode.requested import asks_for_local_steps
-    from thinwire.transport.listener.address import SCHEME
+class _Rendezvous:
+    """Implements `Rendezvous`. Its imports are slow, and a loader's workers never need them."""
 
-    def plans(*args: Any) -> Any:
-        from thinwire.script.join_mode.process.machine import initial_plans
-
-        return initial_plans(*args)
-
-    def shapes(batch: int, accumulates: int, cut: str) -> Any:
+    def shapes(self, batch: int, accumulates: int, cut: str) -> Sequence[MachineShape]:
         from thinwire.script.join_mode.process.machine import shapes_of_machines
         from thinwire.script.lost import install_excepthook
 
         install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
         return shapes_of_machines(batch, accumulates, cut)
 
+    def fixed_H(self) -> int:
+        from thinwire.script.join_mode.process.first_plan import fixed_H
+
+        return fixed_H()
+
+    def plans(
+        self, shapes: Sequence[MachineShape], work: Workload, has_loader: bool
+    ) -> InitialPlans:
+        from thinwire.script.join_mode.process.machine import initial_plans
+
+        return initial_plans(shapes, work, has_loader)
+
+
+@functools.cache
+def machine_data() -> MachineData:
+    """Returns the objects that give this process its part of the training data."""
+    from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
+    from thinwire.script.join_mode.data.loaders import MachineData
+    from thinwire.script.join_mode.requested import JoinRequest
+
     def agree(*args: Any) -> Any:
         from thinwire.script.join_mode.process.rng_states import agreed_states
 
         return agreed_states(*args)
 
-    options = command_options()["join"]
-    shards_data = not options["own_data"]
-    splits = options.get("batch") == "split"
-    is_elastic = options.get("elastic", False)
-    data = MachineData(
-        options["machine"],
-        options["machines"],
-        shards_data,
-        shapes,
-        plans,
-        splits,
-        is_elastic,
-        agree if options["seed"] & KEEPS_SCRIPT_RNG else None,
-        takes_local_steps=asks_for_local_steps(),
-    )
-    data.splitter.accepts_parts = options.get("accepts_parts", False)
-    data.splitter.begins_whole |= options["where"].startswith(SCHEME)
-    return data
+    keeps_rng = command_options()["join"]["seed"] & KEEPS_SCRIPT_RNG
+    return MachineData(JoinRequest.of_command(), _Rendezvous(), agree if keeps_rng else None)
 
 
 def install_join_mode() -> None:
@@ -319,7 +316,7 @@ def install_join_mode() -> None:
     around_new_workers(functools.partial(starting_loader_worker, seed))
     if machine_data().machines > 1:
         _shard_loaders(machine_data())
-    if machine_data().wants_split:
+    if machine_data().division.wants_split:
         _watch_gradients()
     _watch_backward()
     after_init(Optimizer, lambda optimizer: joined_world().optimizer_made(optimizer))
@@ -348,7 +345,7 @@ def _watch_gradients() -> None:
     def compile_model(original: Call, /, *args: Any, **kwargs: Any) -> Any:
         compiled = original(*args, **kwargs)
         if isinstance(compiled, nn.Module) and args and follower.cache_info().currsize:
-            machine_data().splitter.at_model.on_compiled(args[0], compiled)
+            machine_data().splitter.at_model.watch_compiled(args[0], compiled)
         return compiled
 
     def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
@@ -373,7 +370,7 @@ def _watch_gradients() -> None:
     def unscale(original: Call, scaler: Any, optimizer: Any) -> Any:
         if follower.cache_info().currsize:
             _uncompiled()(joined_world().gradients_are_needed, _params_in(optimizer))
-            _uncompiled()(joined_world().synchronous.scaler_has_unscaled, optimizer)
+            _uncompiled()(joined_world().gradients.scaler_unscales, optimizer)
         return original(scaler, optimizer)
 
     # For a fused optimizer, `GradScaler.step` reads the gradients without calling `unscale_`.
@@ -383,7 +380,7 @@ def _watch_gradients() -> None:
             return original(scaler, optimizer, *args, **kwargs)
         _uncompiled()(joined_world().gradients_are_needed, _params_in(optimizer))
         result = original(scaler, optimizer, *args, **kwargs)
-        _uncompiled()(joined_world().synchronous.scaler_has_stepped, optimizer)
+        _uncompiled()(joined_world().scaler_has_stepped, optimizer)
         return result
 
 
@@ -417,8 +414,8 @@ def _shard_loaders(data: MachineData) -> None:
     from thinwire.script.join_mode.data.sweeps import begin_sweep
 
     ON_CONNECT.append(restorer_of_loaders())
-    watch_loaders(data.length, functools.partial(begin_sweep, data))
-    if data.wants_split:
+    watch_loaders(data.lengths.length, functools.partial(begin_sweep, data))
+    if data.division.wants_split:
         cut_streams()
     seen_classes: set[type] = set()
 
@@ -426,7 +423,7 @@ def _shard_loaders(data: MachineData) -> None:
     @patch(DataLoader, "__len__")
     def patched_len(length: Call, loader: Any) -> Any:
         if isinstance(loader.dataset, IterableDataset):
-            return data.length(loader, lambda: length(loader))
+            return data.lengths.length(loader, lambda: length(loader))
         return length(loader)
 
     def on_new_loader(loader: Any) -> None:

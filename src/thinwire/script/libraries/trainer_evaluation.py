@@ -42,7 +42,7 @@ def evaluation_loop(trainer: Any, dataloader: Any, *args: Any, **kwargs: Any) ->
 
 
 def _shared_evaluation(trainer: Any) -> SharedEvaluation | None:
-    session = joined_world().synchronous.session
+    session = joined_world().session
     if session is None or not session.can_share_evaluation:
         return None
     for name in EVALUATION_METHODS:

@@ -58,15 +58,18 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         if is_training:
             from thinwire.script.libraries.windows.transformers import loop_of
 
-            machine_data().splitter.trainer = loop_of(trainer)
+            splitter = machine_data().splitter
+            splitter.choice.loops.declare(loop_of(trainer, splitter.policy.must_be_exact))
     return loader
 
 
-def _note_decisions(trainer: Any) -> None:
+def _decision_of(trainer: Any) -> str:
+    """Returns how a trainer acts on its training loss; "" if it does not."""
     for callback in trainer.callback_handler.callbacks:
         code = getattr(getattr(callback, "on_log", None), "__code__", None)
         if code is not None and "should_training_stop" in code.co_names:
-            machine_data().splitter.decision = f"{type(callback).__name__}.on_log may stop it"
+            return f"{type(callback).__name__}.on_log may stop it"
+    return ""
 
 
 class JoinedCallback:
@@ -90,17 +93,13 @@ class JoinedCallback:
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **event_args: Any) -> None:
         """Claims the checkpoint folder, and wraps the trainer's `training_step` and `log`."""
+        from thinwire.script.join_mode.watch.fit import Fit
         from thinwire.script.libraries.trainer_state import HuggingFaceState
         from thinwire.trainers.huggingface.callback import logged_figures
         from thinwire.trainers.patch import replaced
         from thinwire.trainers.rank_state import own_folder
 
         self._undo.close()
-        machine_data().has_trainer = True
-        machine_data().trainer_state = HuggingFaceState(self._trainer)
-        _note_decisions(self._trainer)
-        machine_data().counts_epochs = args.max_steps <= 0
-        machine_data().last_step = state.max_steps
         self._pace = None
         original_step = self._trainer.training_step
         original_log = self._trainer.log
@@ -127,6 +126,14 @@ class JoinedCallback:
         self._undo.enter_context(replaced(self._trainer, "training_step", patched_step))
         self._undo.enter_context(replaced(self._trainer, "log", patched_log))
         self._split_steps(event_args.get("train_dataloader"))
+        fit = Fit(
+            state=HuggingFaceState(self._trainer),
+            last_step=state.max_steps,
+            counts_epochs=args.max_steps <= 0,
+            can_skip=self._windows is not None,
+            decision=_decision_of(self._trainer),
+        )
+        machine_data().activity.on_fit_begin(fit)
         if not self._trainer.is_deepspeed_enabled:  # DeepSpeed keeps thinwire's state elsewhere.
             joined_world().trainer_resumes(state.global_step)
 
@@ -146,8 +153,7 @@ class JoinedCallback:
         loader = getattr(loader, "base_dataloader", loader)
         if isinstance(loader, DataLoader):
             role = data.roles.of(loader)
-            data.splits_steps = data.is_split(role)
-            if data.splits_steps and hasattr(self._trainer, "get_batch_samples"):
+            if data.division.train_on(role) and hasattr(self._trainer, "get_batch_samples"):
                 steps_of_epoch = inf
                 with suppress(TypeError):  # A stream may have no length.
                     window = self._trainer.args.gradient_accumulation_steps
@@ -156,7 +162,6 @@ class JoinedCallback:
                 windows = TrainerWindows(self._trainer, data, role, steps_of_epoch, self._undo)
                 self._windows = windows
                 self._steps_of_epoch = inf if windows.fast_forwards_epochs else steps_of_epoch
-        data.splitter.can_skip = self._windows is not None
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         """Tells the `TrainerWindows` that an epoch begins, if the run splits its steps."""
@@ -183,7 +188,9 @@ class JoinedCallback:
             self._has_skipped = True
             self._windows.skipped += state.global_step - step_before
             # Actions that were due during a missed round still run, as does the run's last save.
-            is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
+            is_arrival = not (
+                isinstance(skipper, StepSkipper) and machine_data().division.is_member
+            )
             self._windows.is_on_way = is_arrival and state.global_step + 1 < state.max_steps
         if rounds is not None:
             scale = get_step_counter(rounds).scale or 1
@@ -204,7 +211,6 @@ class JoinedCallback:
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Ends training with the same model on all machines."""
         follower().finish()
-        machine_data().has_trainer = False
-        machine_data().trainer_state = None
+        machine_data().activity.on_fit_end()
         self._windows = None
         self._undo.close()

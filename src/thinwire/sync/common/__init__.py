@@ -1,6 +1,8 @@
 """Utilities that `thinwire.connect` and the patches of `thinwire run` share.
 
 options.py    the options that a launcher passes to its machine's training process
+start.py      creates the machine's stepper from those options
+estimator.py  what a step would cost on several machines
 batches.py    the checksum by which machines compare their batches
 carried.py    finds a state that a model carries between batches, such as an RNN's
 objects.py    the user's objects, as the state that a joining machine receives

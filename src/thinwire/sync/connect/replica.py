@@ -18,24 +18,22 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire.algorithm.waits import Wait
 from thinwire.base import tensor_file
 from thinwire.coordination.machine.program import Program, in_words, own_program
-from thinwire.coordination.plans.timer import StepTimes
-from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.sync.common.estimator import StepEstimator
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.connect.variables import Numbers, VariableWatch
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.estimates import StepCosts, factoring_seconds
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
@@ -91,7 +89,7 @@ class LoopReplica:
         variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
         steps_left: the number of steps that the loops still expect to take; None if unknown.
-        times: the durations of the latest steps.
+        estimator: has the durations of the latest steps.
         means: the gradient means, numbered 0 for all optimizers together, or else 1 + an
             optimizer's index.
         placement: chooses the device for the means' buffers.
@@ -109,12 +107,11 @@ class LoopReplica:
         self.variables_of_run: Numbers = {}
         self.joined_at = 0
         self.steps_left: int | None = None
-        self.times = StepTimes()
-        self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(
             outer_on, lambda _: objects.modules(), lambda _: objects.optimizers
         )
         self.means = Means(self.placement.new_mean)
+        self.estimator = StepEstimator(self.means, objects.device, UNTIMED_STEP)
         self._override_entries: dict[str, Any] | None = None
 
     @property
@@ -200,15 +197,10 @@ class LoopReplica:
         self.objects.set_generator_states(state.get("given", ()))
 
     def costs(self, machines: int) -> StepCosts:
-        entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
-        seconds, fraction = self.times.quick() if self.times.steps else (UNTIMED_STEP, 1.0)
-        factoring = factoring_seconds(entries, self.objects.device)
-        step = seconds / fraction / machines  # `seconds` was for that fraction of a step's samples.
-        return StepCosts(step, Wait(), max(BLOCK, entries), factoring=factoring)
+        return self.estimator.costs(machines, self.objects.trained)
 
     def estimates(self) -> TrainingEstimates:
-        exchanges = max(1, self.exchanges_of_step())
-        return TrainingEstimates(self.steps_left, exchanges, can_rehearse=exchanges == 1)
+        return self.estimator.estimates(self.steps_left)
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())
@@ -229,7 +221,7 @@ class LoopReplica:
         for number, p in enumerate(self.objects.trained()):
             if (gradient := entries.get(f"{GRADIENTS}{number}")) is not None:
                 p.grad = torch.empty_like(p).copy_(gradient)
-        self.times.forget()
+        self.estimator.times.forget()
         self.means.clear()
 
 

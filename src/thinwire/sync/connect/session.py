@@ -55,19 +55,19 @@ from thinwire.sync.common.carried import CarriedStateWatch
 from thinwire.sync.common.catch_up import CatchUpWatch
 from thinwire.sync.common.memory import compile_kernels
 from thinwire.sync.common.options import MachineOptions
+from thinwire.sync.common.start import LoopStart, open_stepper
 from thinwire.sync.connect.accumulation import Accumulation, Share
 from thinwire.sync.connect.agreement import Farewell, LoopAgreement, Outcome
 from thinwire.sync.connect.metrics import Metrics
 from thinwire.sync.connect.replica import GRADIENTS, LoopPosition, LoopReplica
 from thinwire.sync.connect.resume import ResumePoints
 from thinwire.sync.connect.rng import own_rng
-from thinwire.sync.membership.member import Setup
-from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.frames import BatchLabel, Frames
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
+from thinwire.sync.state.drift import compared_buffers
 from thinwire.sync.state.repair import Occasion
-from thinwire.sync.stepper.stepper import Gradient, Reduced, Stepper, StepperOptions
+from thinwire.sync.stepper.stepper import Gradient, Reduced
 from thinwire.transport.listener import open_place
 
 DATA_ADVICE = (
@@ -147,29 +147,19 @@ class Session:
         self._shares_buffers = options.settings.get("buffers") != "local"
         self.tracker = StatusTracker(self._channel)
         self.tracker.reports = True
-        setup = Setup(
-            identity=identity,
-            channel=self._channel,
-            driver=self._driver,
-            network=options.network(traffic, self._channel),
+        start = LoopStart(
+            caller=self,
             replica=replica,
-            has_own_loop=True,
-            keeps_machines=options.keeps_machines,
-            min_bits=options.min_bits,
-            kept_states=options.kept_states(),
-        )
-        stepping = StepperOptions(
-            device=self._objects.device,
+            estimator=replica.estimator,
+            params=self._objects.trained(),
+            plans=[self._plan],
             data_advice=DATA_ADVICE,
-            speed=options.speed,
-            log=options.step_log(sum(p.numel() for p in self._objects.trained())),
-            averages_statistics=self._shares_buffers,
+            has_own_loop=True,
         )
-        self._stepper = Stepper(
-            setup, [self._plan], self, replica.means, replica.times, self.tracker, stepping
+        self._stepper = open_stepper(
+            start, options, self._channel, self._driver, traffic, self.tracker
         )
         self.manager = self._stepper.manager
-        replica.exchanges_of_step = lambda: len(self._stepper.last_exchanges)
         self._step_sampler = StepSampler(identity.machine)
         self._checksum_of_data = 0
         self._reseed_count = 0
@@ -293,8 +283,6 @@ class Session:
             self.tracker.trains(FOLDER, is_alone)
         self.tracker.step_ends()
         self._replica.steps_left = steps_left
-        if (rehearsal := self.manager.member.rehearsal) is not None:
-            rehearsal.step_ends()
         self._stepper.step_ends(OPTIMIZER, steps, steps_left, place=steps)
 
     def loop_ends(self, is_last: bool) -> None:
@@ -339,7 +327,7 @@ class Session:
         if not self.accumulation.is_whole and any(name.startswith(GRADIENTS) for name in entries):
             log_warning("partial-resume", PARTIAL_GRADIENT)
         with self._replica.overridden_by(entries):
-            self.manager.store_on_disk(self._options.open_disk)
+            self._stepper.store_on_disk()
         self._stored_position = position
 
     def close(self, is_complete: bool, signalled: int = 0) -> None:
@@ -430,8 +418,7 @@ class Session:
         return 0, self._replica.position + 1
 
     def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
-        averaged = set(map(id, self._objects.statistics()))
-        buffers = [b for b in self._buffers() if b.dim() and id(b) not in averaged]
+        buffers = compared_buffers(self._buffers(), self._objects.statistics())
         return self._objects.trained(), buffers
 
     def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
@@ -467,7 +454,7 @@ class Session:
         `counts` is False if this machine has no items, and only repeats one to keep its loop going.
         """
         if cut.unit != self._step_sampler.cut.unit or cut.items > self._step_sampler.cut.items:
-            self._step_sampler.cut = cut  # An epoch's last batch may be short.
+            self._step_sampler.use_cut(cut)  # An epoch's last batch may be short.
         if self._stepper.has_check(OPTIMIZER):
             self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
@@ -496,10 +483,7 @@ class Session:
     def optimizer_steps(self, optimizer: Optimizer) -> None:
         """Runs before an optimizer changes the weights."""
         self._agreement.optimizer_steps(optimizer)
-        if self._stepper.probe is not None:
-            self._stepper.optimizer_steps(self._objects.optimizers)
-        if (rehearsal := self.manager.member.rehearsal) is not None:
-            rehearsal.optimizer_steps(self._objects.optimizers)
+        self._stepper.optimizer_steps(self._objects.optimizers)
         if self._resume_points is not None:
             self._resume_points.update_begins()
 
@@ -578,8 +562,7 @@ class Session:
                 farewells = self._farewells
                 outcome = self._agreement.after_farewells(farewells, position, accumulation.batches)
             if self.manager.group is None:
-                stepper.trains_alone()
-                self._rehearse(mean_number, params, metrics)
+                self._train_alone(mean_number, params, metrics)
             stepper.script_resumes()
         if outcome is not Outcome.TAKE:
             self._has_run_ended = outcome is Outcome.END
@@ -601,14 +584,13 @@ class Session:
             self.tracker.status.losses += 1
         return values
 
-    def _rehearse(self, mean_number: int, params: list[Tensor], metrics: Metrics) -> None:
-        """Compresses the gradients of a step alone, if a rehearsal is running."""
-        rehearsal = self.manager.member.rehearsal
-        if rehearsal is None or not are_finite(p.grad for p in params if p.grad is not None):
-            return
-        mean = self._replica.means.of(mean_number, params, len(self._replica.times.steps) > 1)
-        loss = (metrics.means | metrics.sums).get("loss", 0.0)
-        rehearsal.compress(mean, loss, self._objects.loss_scale())
+    def _train_alone(self, mean_number: int, params: list[Tensor], metrics: Metrics) -> None:
+        stepper = self._stepper
+        stepper.trains_alone()
+        if stepper.rehearsal is not None:
+            has_stepped = len(self._replica.estimator.times.steps) > 1
+            loss = (metrics.means | metrics.sums).get("loss", 0.0)
+            stepper.rehearse(mean_number, params, has_stepped, loss, self._objects.loss_scale())
 
     def _gradient(
         self, mean_number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics
@@ -637,7 +619,7 @@ class Session:
                 may_drop=True,
             ),
             data=self._checksum_of_data,
-            has_stepped=len(replica.times.steps) > 1,
+            has_stepped=len(replica.estimator.times.steps) > 1,
             loss_key=LOSS_KEY,
         )
 
@@ -682,7 +664,7 @@ class Session:
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
         """Returns the results for all indices, and computes any that no other machine sends."""
         local_indices = own_items(self.manager, items)
-        times = self._replica.times
+        times = self._replica.estimator.times
         start_time = REAL.monotonic()
         with self.own_rng(), self._stepper.untimed():
             results = {index: compute(index) for index in local_indices}

@@ -24,12 +24,18 @@ class Means:
     Attributes:
         by_number: the existing means, keyed by their number.
         created: the number of means that have been created so far.
+        last_exchanges: the number of the mean in each exchange of the last complete step.
     """
 
     def __init__(self, new_mean: NewMean) -> None:
         self.by_number: dict[int, GradientMean] = {}
         self.created = 0
+        self.last_exchanges: Sequence[int] = ()
         self._new_mean = new_mean
+
+    def step_is_complete(self, exchanges: Sequence[int]) -> None:
+        """Records the number of the mean in each exchange of a step."""
+        self.last_exchanges = exchanges
 
     def _is_current(self, number: int, params: Sequence[Tensor]) -> bool:
         """Returns whether the mean with this number exists, and suits exactly these tensors."""

@@ -12,7 +12,7 @@ changed its model by something that only one machine has, such as its samples.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -42,14 +42,16 @@ COMPARED_TOGETHER = 16
 """Moves are compared in runs of this many samples, so that large tensors hide no small one."""
 BUFFER_TOLERANCE = 0.03
 """A buffer that differs by more than this fraction of its norm is beyond bfloat16 rounding."""
+FROZEN_TOLERANCE = 0.01
+"""Merging an adapter into a frozen weight, and out again, changes it by less than this fraction."""
 MOVES_DIFFER = (
     "the machines' weights keep moving apart by more than rounding can explain. The script must be "
     "changing them by its own samples or random numbers, or by gradients that it has copied before "
     "they were averaged"
 )
 BUFFERS_DIFFER = (
-    "the model keeps writing buffers that depend on each machine's samples. If they do not affect "
-    "the training, pass --set buffers=local"
+    "the model keeps writing buffers or frozen weights that depend on each machine's samples. If "
+    "they do not affect the training, pass --set buffers=local"
 )
 
 
@@ -71,6 +73,39 @@ class Drift(NamedTuple):
     weights: float
     buffers: float
     fault: str = ""
+
+
+class FrozenWeights:
+    """Notices frozen parameters that the script changes without an optimizer, as in a codebook."""
+
+    def __init__(self, params: Iterable[Tensor]) -> None:
+        frozen = [p for p in params if not p.requires_grad and _is_plain_float(p)]
+        self._params = _spread(frozen, MAX_BUFFERS)
+        self._first_samples = [_sample(p, SAMPLE_ENTRIES) for p in self._params]
+
+    def changed(self) -> list[Tensor]:
+        """Returns a sample of all that have changed, as one tensor to compare like a buffer."""
+        pairs = []
+        for p, first in zip(self._params, self._first_samples, strict=True):
+            # It may train by now, or may have been offloaded.
+            if not p.requires_grad and _is_plain_float(p):
+                sample = _sample(p, SAMPLE_ENTRIES).to(first.device)
+                pairs += [(first, sample)] if sample.shape == first.shape else []
+        excesses = [(now - first).norm() - FROZEN_TOLERANCE * first.norm() for first, now in pairs]
+        pairs_with_excess = zip(pairs, entries_of([e[None] for e in excesses]), strict=True)
+        changed = [now for (_, now), excess in pairs_with_excess if excess > 0]
+        return [torch.cat([each.to(changed[0].device) for each in changed])] if changed else []
+
+
+def _is_plain_float(p: Tensor) -> bool:
+    return type(p) is nn.Parameter and p.is_floating_point() and not p.is_meta and p.numel() > 0
+
+
+def compared_buffers(buffers: Iterable[Tensor], statistics: Iterable[Tensor]) -> list[Tensor]:
+    """Returns the buffers that a check covers. `statistics` are averaged in every step instead."""
+    averaged = set(map(id, statistics))
+    # A count of batches is a scalar, and differs with a machine's micro-batches.
+    return [buffer for buffer in buffers if buffer.dim() and id(buffer) not in averaged]
 
 
 def make_drift_check(

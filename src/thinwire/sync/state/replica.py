@@ -21,9 +21,9 @@ the optimizer state, and "export" adds the frozen weights to that."""
 class Replica(Protocol):
     """The callbacks that a `Manager` is given."""
 
-    can_skip: bool
-    """Whether the script can jump to the run's step. If it cannot, it must fast-forward through
-    the steps that it has missed."""
+    @property
+    def can_skip(self) -> bool:
+        """Whether the script can jump to the run's step, and need not fast-forward to it."""
 
     @property
     def steps(self) -> Steps:

@@ -6,8 +6,9 @@ A caller knows the loop, and tells the stepper where it is:
     stepper.last_pass_begins(...)       optional: buckets leave during the backward pass
     stepper.gradient_is_complete(...)   stops the step's timer
     stepper.all_reduce(gradient)        in a group: the gradients become the mean
+    stepper.trains_alone()              otherwise; `rehearse` follows if `rehearsal` is set
     stepper.script_resumes()            starts the timer again
-    stepper.optimizer_steps(...)        if `probe` is set; completes a measurement of the harm
+    stepper.optimizer_steps(...)        lets a measurement of the harm see the step
     optimizer.step()
     stepper.step_ends(...)              compares and repairs the weights when that is due
 
@@ -23,7 +24,7 @@ weights to the others. The *harm* is what compression costs the loss.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -43,12 +44,15 @@ from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.timer import KEPT_STEPS, MIN_STEPS, StepTimer, StepTimes, TimedStep
+from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError
 from thinwire.sync.harm.probe import HarmProbe
+from thinwire.sync.harm.rehearsal import Rehearsal
 from thinwire.sync.manager import Manager
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
 from thinwire.sync.membership.review import MAX_INTERVAL, Measurements
+from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     Frames,
@@ -117,6 +121,7 @@ class StepperOptions(NamedTuple):
     Args:
         device: where the model computes.
         data_advice: what the user should do if the machines read different batches.
+        open_disk: opens this machine's own folder for training states.
         speed: the value of `thinwire run --speed`.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
@@ -125,6 +130,7 @@ class StepperOptions(NamedTuple):
 
     device: torch.device
     data_advice: str
+    open_disk: Callable[[], Driver]
     speed: float = 0.0
     log: StepRecorder | None = None
     averages_statistics: bool = True
@@ -217,9 +223,7 @@ class Stepper:
     Attributes:
         manager: meets the other machines, and exchanges with them.
         timer: times the script's work in each step.
-        probe: the measurement of compression's harm that the last exchange has begun, if any.
-        last_exchanges: the number of the mean in each exchange of the last complete step.
-        repaired: the optimizers whose weights a repair has replaced. The caller may empty it.
+        repaired: the optimizers whose weights a repair has replaced since `take_repaired`.
     """
 
     def __init__(
@@ -234,9 +238,10 @@ class Stepper:
     ) -> None:
         self.manager = Manager(setup, plans)
         self.timer = StepTimer(options.device, self._add_timed_step)
-        self.probe: HarmProbe | None = None
-        self.last_exchanges: list[int] = []
         self.repaired: set[int] = set()
+        # The measurement of compression's harm that the last exchange has begun, if any.
+        self._probe: HarmProbe | None = None
+        self._forecast: Rehearsal | None = None
         self._member = self.manager.member
         self._channel = setup.channel
         self._clock = setup.driver.system.monotonic
@@ -255,7 +260,6 @@ class Stepper:
         )
         # The mean and the script's count of steps at each exchange of the present step.
         self._exchanges: list[tuple[int, int]] = []
-        self._has_evaluated = False
         self._is_exclusive = False
         # For the latest steps, the seconds that one machine would need for their shared work.
         self._shared_work = deque([0.0], maxlen=KEPT_STEPS)
@@ -294,9 +298,7 @@ class Stepper:
         if (gradient_mean := self._means.by_number.get(mean)) is not None:
             self.manager.backward_begins(gradient_mean, contribution)
 
-    def gradient_is_complete(
-        self, mean: int, steps: int, fraction: float, plan: int, has_evaluated: bool = False
-    ) -> None:
+    def gradient_is_complete(self, mean: int, steps: int, fraction: float, plan: int) -> None:
         """Stops the timer before an exchange.
 
         A timed step ends when the same optimizer reaches an exchange again after it has stepped.
@@ -306,21 +308,18 @@ class Stepper:
             steps: the number of steps that the gradient's optimizer has taken.
             fraction: the fraction of the step that this machine has computed.
             plan: the number of the plan that has assigned that fraction.
-            has_evaluated: whether the script has evaluated since the last exchange.
         """
         exchanges = self._exchanges
-        self._has_evaluated |= has_evaluated
         has_stepped = [count for number, count in exchanges if number == mean and count != steps]
         if has_stepped or len(exchanges) >= MAX_EXCHANGES_OF_STEP:
             group = self._member.group
             step = TimedStep(
-                fraction, plan, self._has_evaluated, is_beside_round=False,
+                fraction, plan, has_evaluated=False, is_beside_round=False,
                 is_exclusive=self._is_exclusive, exchange=group.index - 1 if group else -1,
             )  # fmt: skip
             self.timer.step_ends(step)
-            self._has_evaluated = False
             self._shared_work.append(0.0)
-            self.last_exchanges = [number for number, _ in exchanges]
+            self._means.step_is_complete([number for number, _ in exchanges])
             self._exchanges = []
         elif exchanges:
             self.timer.mark_exchange()
@@ -334,13 +333,11 @@ class Stepper:
         self._previous_step = step
         if step.exchange < 0 or previous is None:
             return
-        # An evaluation is a pause, unless it is a part of every step.
-        if step.has_evaluated or not previous.has_evaluated:
-            script = previous.seconds - previous.own  # `own` is thinwire's work in the step.
-            overhead = previous.own + step.waited
-            sample = StepSample(step.exchange, previous.plan, script, overhead)
-            self._samples.append(sample)
-            self._summary.add_sample(sample)
+        script = previous.seconds - previous.own  # `own` is thinwire's work in the step.
+        overhead = previous.own + step.waited
+        sample = StepSample(step.exchange, previous.plan, script, overhead)
+        self._samples.append(sample)
+        self._summary.add_sample(sample)
 
     def step_is_fast_forwarded(self) -> None:
         """Records a step that the script runs without training, since the run has taken it."""
@@ -367,8 +364,8 @@ class Stepper:
         mean = self._means.of(gradient.mean, gradient.params, gradient.has_stepped)
         bits = self._member.bits
         # A probe's result travels one exchange later, so that the host never waits for a GPU.
-        reading = self.probe.reading() if self.probe else None
-        self.probe = None
+        reading = self._probe.reading() if self._probe else None
+        self._probe = None
         probe = self._new_probe(mean) if gradient.divisor else None
         info = GradientInfo(
             layout=mean.layout,
@@ -428,20 +425,42 @@ class Stepper:
             loss_scale=gradient.loss_scale,
             loss=loss * gradient.loss_factor,
         )
-        self.probe = probe
+        self._probe = probe
 
     def optimizer_steps(self, optimizers: Sequence[Optimizer]) -> None:
         """Runs before the first of the optimizers that apply the last exchange's mean."""
-        if self.probe is not None and not is_capturing():
+        if self._probe is not None and not is_capturing():
             with OWN_TIME:
-                self.probe.optimizer_steps(optimizers)
+                self._probe.optimizer_steps(optimizers)
+        if (rehearsal := self._forecast or self._member.rehearsal) is not None:
+            rehearsal.optimizer_steps(optimizers)
+
+    # A step alone.
+
+    @property
+    def rehearsal(self) -> Rehearsal | None:
+        """What finds the fewest bits while this machine trains alone; None if nothing does."""
+        return self._forecast or self._member.rehearsal
+
+    def begin_forecast(self) -> Rehearsal:
+        """Rehearses in all further steps, for `thinwire plan`."""
+        self._forecast = Rehearsal()
+        return self._forecast
+
+    def rehearse(
+        self, mean: int, params: Sequence[Tensor], has_stepped: bool, loss: float, loss_scale: float
+    ) -> None:
+        """Compresses the gradients of a step alone; see `Gradient` for the arguments."""
+        rehearsal = self.rehearsal
+        if rehearsal is not None and are_finite(p.grad for p in params if p.grad is not None):
+            rehearsal.compress(self._means.of(mean, params, has_stepped), loss, loss_scale)
 
     def trains_alone(self) -> None:
         """Records a step alone, and frees the gradient buffers, since a full batch needs memory."""
         self._member.follow_rehearsal()
-        if self._member.rehearsal is None:
+        if (self._forecast or self._member.rehearsal) is None:
             self._means.clear()
-        self.probe = None
+        self._probe = None
         self._forget_checks()
         self._summary.is_alone()
         self._first_step = None
@@ -563,9 +582,11 @@ class Stepper:
             place: identifies the step's batch, which several optimizers may share.
             may_wait: False while a CUDA graph is captured.
         """
-        if self.probe is not None and not is_capturing():
+        if self._probe is not None and not is_capturing():
             with OWN_TIME:
-                self.probe.step_ends()
+                self._probe.step_ends()
+        if (rehearsal := self._forecast or self._member.rehearsal) is not None:
+            rehearsal.step_ends()
         state = self._optimizers[optimizer]
         logged = state.logged
         state.logged = None
@@ -626,7 +647,17 @@ class Stepper:
             after = sample_of(weights[number])
             self.manager.repairs.weights_are_replaced(number, before[number], after)
 
+    def take_repaired(self) -> list[int]:
+        """Returns `repaired`, and empties it."""
+        repaired = [*self.repaired]
+        self.repaired.clear()
+        return repaired
+
     # The end.
+
+    def store_on_disk(self) -> None:
+        """Stores the state on this machine's own disk. A signal handler may call this."""
+        self.manager.store_on_disk(self._options.open_disk)
 
     def training_ends(self) -> None:
         """Logs the traffic and the speedup of the synchronous steps."""

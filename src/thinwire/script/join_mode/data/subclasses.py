@@ -27,16 +27,16 @@ def yields_shard(cls: Any) -> bool:
 
 def visible_length(data: MachineData, own_length: Callable[[Any], int], loader: Any) -> int:
     """Returns the length that the script sees, given the subclass's `__len__`."""
-    calls = data.lengths_given
+    calls = data.lengths.given
     length = own_length(loader)
     # A length that is computed from another loader's or the base class's is already sharded.
-    if data.lengths_given > calls or not data.roles.has(loader) or not yields_shard(type(loader)):
+    if data.lengths.given > calls or not data.roles.has(loader) or not yields_shard(type(loader)):
         return length
     role = data.roles.of(loader)
     if length == role.sharded_length and not role.has_own_length:
         return length  # The subclass has cached a length that is already sharded.
     role.has_own_length = True
-    return data.length(loader, lambda: length)
+    return data.lengths.length(loader, lambda: length)
 
 
 def counted(data: MachineData, batches: Callable[[Any], Iterator[Any]], loader: Any) -> Any:

@@ -5,14 +5,13 @@ A *round* is the exchange in which the machines combine their updates after some
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 
 from thinwire.base.private_apis.torch import never_compiled
 from thinwire.coordination.state.phases import Phase
-from thinwire.local_steps.worker.held import params_of
 from thinwire.script.follower import ScriptFollower
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.optimizers.state import with_position
@@ -21,46 +20,52 @@ TRAINED_INTERVAL = 16
 """The number of steps between two checks for tensors that have begun to train."""
 
 
-class CountedSteps:
-    """Follows one optimizer, without keeping it alive.
+class StepListener(Protocol):
+    """Is told of the steps of an optimizer without rounds; see `OptimizerRegistry`."""
+
+    def stepped_without_rounds(self, counter: CountedSteps, was_fast_forwarded: bool) -> None: ...
+
+    def ended_without_rounds(self, counter: CountedSteps) -> None: ...
+
+
+class CountStart(NamedTuple):
+    """What a `CountedSteps` begins with.
+
+    Args:
+        phase: holds the optimizer's number, its step count, and the tensors that it trains.
+        origin: the run's unique name, which is stored in the optimizer's checkpoints.
+        data: the objects that follow the script's data.
+        follower: the `ScriptFollower` of this process.
+        listener: is told of each step, and of the end.
+    """
+
+    phase: Phase
+    origin: str
+    data: MachineData
+    follower: ScriptFollower
+    listener: StepListener
+
+
+class CountedSteps(ABC):
+    """Follows one optimizer, which is about to step, without keeping it alive.
 
     It is the base of `PlainSteps` and `SynchronousSteps`. They call `_is_new_step` before each
     step, and a hook calls `_after_step`. Either may run twice for a step, which counts once.
 
-    Args:
-        optimizer: the optimizer, which is about to step.
-        phase: holds the optimizer's number, its step count, and the tensors that it trains.
-        origin: the run's unique name, which is stored in the optimizer's checkpoints.
-        data: the loaders and plans of this process.
-        follower: the `ScriptFollower` of this process.
-
     Attributes:
+        phase, origin: see `CountStart`.
         steps: the number of steps that the script has taken with the optimizer.
-        was_idle: whether the last step did not train, since the run had already taken that step.
-        trained: the indices of all tensors that the optimizer has trained.
-        on_step: a callback that runs after each step.
-        on_end: a callback that runs if training ends without any rounds.
     """
 
-    def __init__(
-        self,
-        optimizer: Optimizer,
-        phase: Phase,
-        origin: str,
-        data: MachineData,
-        follower: ScriptFollower,
-    ) -> None:
-        self.phase = phase
-        self.origin = origin
-        self.steps = phase.step
-        self.was_idle = False
-        self.trained = set(phase.trained)
-        self.on_step: Callable[[], None] = lambda: None
-        self.on_end: Callable[[], None] = lambda: None
-        self._data = data
-        self._follower = follower
+    def __init__(self, optimizer: Optimizer, start: CountStart) -> None:
+        self.phase = start.phase
+        self.origin = start.origin
+        self.steps = start.phase.step
+        self._data = start.data
+        self._follower = start.follower
+        self._listener = start.listener
         # The count of backward passes when the current step began; None once that step is counted.
-        self._begun_at: int | None = follower.passes
+        self._begun_at: int | None = start.follower.passes
         self._hooks = [
             optimizer.register_step_post_hook(never_compiled(self._after_step)),
             optimizer.register_state_dict_post_hook(self._with_position),
@@ -85,22 +90,13 @@ class CountedSteps:
         self._begun_at = passes
         return True
 
+    @abstractmethod
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._begun_at is None:
-            return
+        """Calls `_count_step` and tells the listener, unless the step is counted already."""
+
+    def _count_step(self, is_taken: bool = True) -> None:
         self._begun_at = None
-        self.steps += 1
-        if self.steps % TRAINED_INTERVAL == 0:
-            self._look_at_tensors(optimizer)
-        self._step_is_counted()
-        self.on_step()
-
-    def _step_is_counted(self) -> None:
-        """Runs after each step has been counted. Subclasses extend it."""
-        self._data.splitter.plain_steps = self.steps - self.phase.step
-
-    def _look_at_tensors(self, optimizer: Optimizer) -> None:
-        self.trained.update(n for n, p in enumerate(params_of(optimizer)) if p.requires_grad)
+        self.steps += is_taken
 
     def _with_position(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         return with_position(state, self._data, self.phase.optimizer, self.steps, self.origin)
@@ -113,4 +109,4 @@ class CountedSteps:
     def end(self) -> None:
         """Runs when the optimizer's training ends."""
         self.remove_hooks()
-        self.on_end()
+        self._listener.ended_without_rounds(self)

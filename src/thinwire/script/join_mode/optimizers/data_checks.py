@@ -29,7 +29,8 @@ from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.plans.shards import Shard
 from thinwire.local_steps.store_rounds.metadata import DataEvidence, RoundMetadata
 from thinwire.script.checks.comparison import OTHER_STEP
-from thinwire.script.join_mode.data.loaders import DataPosition, MachineData
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.data.records import DataPosition
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.optimizers.overlap import (
     MAX_SKETCH_BITS,
@@ -100,7 +101,7 @@ class DataChecks:
         """Logs a warning on the machine's first rank, once for each `kind`."""
         if kind not in self._warned and is_first_rank():
             self._warned.add(kind)
-            if self._data.sharding_enabled and kind not in NOT_ABOUT_SHARDING:
+            if self._data.division.sharding_enabled and kind not in NOT_ABOUT_SHARDING:
                 text = f"{text}. {own_data_hint()}"
             log_warning(name, text, *values)
 
@@ -110,7 +111,9 @@ class DataChecks:
 
     def _newest_shard(self) -> Shard:
         """Returns this machine's shard of the newest sharded loader, which must exist."""
-        return self._data.current_shard(list(self._data.sharded_loaders.values())[-1])
+        return self._data.division.current_shard(
+            list(self._data.division.sharded_loaders.values())[-1]
+        )
 
     # This machine's round metadata.
 
@@ -119,7 +122,7 @@ class DataChecks:
         # Only a step's first forward pass counts, since a second one may have the same input.
         is_first = not self._step_has_forward
         self._step_has_forward = True
-        if is_first and self._data.compares_batches and not is_capturing():
+        if is_first and self._data.samples.may_repeat and not is_capturing():
             rows = inputs[:SKETCH_SAMPLES_PER_STEP]
             if sum(map(len, self._sample_means)) < MAX_SKETCH_BITS + SKETCH_SAMPLES_PER_STEP:
                 # A sample's mean survives most augmentations, and needs no sync with the GPU.
@@ -131,13 +134,13 @@ class DataChecks:
         """Records the position in the data now, while the sweep is certain to be alive."""
         self._step_has_forward = False
         is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
-        remaining, total = self._data.batches_of_epoch() or (0, 0)
+        remaining, total = self._data.sweeps.batches_of_epoch() or (0, 0)
         may_close = total and not remaining  # An epoch's end may bring an early round.
-        latest = self._data.latest_training_sweep() if is_round_due or may_close else None
+        latest = self._data.sweeps.latest_training_sweep() if is_round_due or may_close else None
         if latest is not None:
             self._position = list(latest.position()) if latest.is_sharded else []
         if (
-            self._data.sharded_loaders
+            self._data.division.sharded_loaders
             and not self._watches_schedulers
             and self._rounds.script_steps > 2
         ):
@@ -154,20 +157,18 @@ class DataChecks:
         """Returns and resets this machine's evidence about its data, and records `rates`."""
         sketch = self._take_sketch()
         self._learning_rates += [rate for rate in rates[:1] if rate is not None]
-        trained = self._data.samples_trained
-        self._data.samples_trained = 0
+        trained = self._data.samples.take_trained()
         position = self._position
         self._position = []
         hashes = hash("thinwire") % 997 + 1  # It depends on PYTHONHASHSEED, and is never 0.
-        digests = self._data.digests
-        self._data.digests = []
+        digests = self._data.samples.take_digests()
         probe = self._newest_probe()
         new_probe = () if probe is self._sent_probe else probe
         self._sent_probe = probe
         return DataEvidence(position, trained, sketch, hashes, new_probe, digests)
 
     def _newest_probe(self) -> Probe:
-        return next(reversed(self._data.probes.values()), [])
+        return next(reversed(self._data.samples.probes.values()), [])
 
     def _take_sketch(self) -> int:
         """Returns this round's sketch behind a leading 1 bit, or 0, and starts the next one."""
@@ -226,9 +227,9 @@ class DataChecks:
 
     def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
         """Adds a round's samples to the sample counts."""
-        if self._data.splits_steps:
+        if self._data.division.splits_steps:
             trained = sum(entry.data.trained for entry in metadata.values())
-            covered = sum(self._data.fractions[machine] for machine in metadata)
+            covered = sum(self._data.division.fractions[machine] for machine in metadata)
             self._sample_counts.trained += trained
             self._sample_counts.expected += trained / (covered or 1)
             return
@@ -245,7 +246,9 @@ class DataChecks:
         if all_present and all(m.data.trained or m.script.lead for m in metadata.values()):
             # This machine's fraction is not used here, since it may have changed within the round.
             self._sample_counts.expected += sum(entry.data.trained for entry in metadata.values())
-        elif self._data.sharded_loaders and (fraction := self._data.fractions[self._data.machine]):
+        elif self._data.division.sharded_loaders and (
+            fraction := self._data.division.fractions[self._data.machine]
+        ):
             self._sample_counts.expected += own.data.trained / fraction
 
     def _update_streak(self, kind: str, rank: int, holds: bool) -> bool:
@@ -264,7 +267,7 @@ class DataChecks:
         A batch size that keeps differing from the one that the data was sharded for is refused.
         """
         machine = self._data.machine
-        shapes = self._data.shapes()
+        shapes = self._data.division.shapes()
         same_epoch_step = own.steps >= 0 and own.steps == other.steps  # -1 after a resume.
         if own.epoch != other.epoch and not (same_epoch_step and same_global_step):
             return  # One machine has resumed, and is in another epoch.
@@ -329,7 +332,7 @@ class DataChecks:
         if overlap is None or overlap.incarnation != other.sender.incarnation:
             overlap = self._overlaps[rank] = Overlap(other.sender.incarnation)
         overlap.add(own.data, other.data)
-        if overlap.is_proven and self._data.sharding_enabled:
+        if overlap.is_proven and self._data.division.sharding_enabled:
             self._refuse(SAME_BATCHES % sorted([self._data.machine, rank]))
         elif overlap.is_likely:
             self._warn_of_same_batches(rank)
@@ -339,7 +342,7 @@ class DataChecks:
 
     def _compare_content(self, rank: int, other: Probe) -> None:
         """Warns unless another machine's dataset matches a dataset that this machine trained on."""
-        counts = [differing_samples(own, other) for own in list(self._data.probes.values())]
+        counts = [differing_samples(own, other) for own in list(self._data.samples.probes.values())]
         differing, compared = min(counts, default=(0, 0))
         if compared > 0 and 2 * differing >= compared:
             self._warn(
@@ -385,7 +388,7 @@ class DataChecks:
 
     def warn_of_finished_machines(self, finished: Mapping[int, int]) -> None:
         """Warns of machines that finished while this one continues, given the last step of each."""
-        if not self._data.sharding_enabled:
+        if not self._data.division.sharding_enabled:
             return
         for rank, step in finished.items():
             self._warn(
@@ -401,13 +404,13 @@ class DataChecks:
         """Records which machines have stopped, and logs what happens to their shards."""
         data = self._data
         # A machine that takes no part in the plan has no shard that could be missed.
-        absent = [machine for machine in absent if data.plan.steps[machine]]
-        absent = [machine for machine in absent if data.fractions[machine]]
-        newly_absent = set(absent) - set(data.absent_machines)
-        data.absent_machines = absent
-        if newly_absent and data.sharded_loaders and is_first_rank():
+        absent = [machine for machine in absent if data.division.plan.steps[machine]]
+        absent = [machine for machine in absent if data.division.fractions[machine]]
+        newly_absent = set(absent) - set(data.sweeps.absent_machines)
+        data.sweeps.set_absent_machines(absent)
+        if newly_absent and data.division.sharded_loaders and is_first_rank():
             self._sample_counts.had_absence = True
-            fractions = data.fractions
+            fractions = data.division.fractions
             is_plural = len(absent) > 1
             log_warning(
                 "machine-away",
@@ -428,9 +431,9 @@ class DataChecks:
         data = self._data
         # An evaluation waits for the rounds in flight, so all rounds that have begun count.
         is_same_round = rounds.runner.begun == self._last_eval_round
-        is_new_epoch = data.completed_epochs != self._last_eval_epoch
+        is_new_epoch = data.sweeps.completed_epochs != self._last_eval_epoch
         self._last_eval_round = rounds.runner.begun
-        self._last_eval_epoch = data.completed_epochs
+        self._last_eval_epoch = data.sweeps.completed_epochs
         if is_same_round and rounds.worker.ahead:
             self._stale_evaluations += 1
         else:
@@ -438,7 +441,9 @@ class DataChecks:
         # Without a loader, a script's first rollouts look like evaluations.
         is_past_start = rounds.script_steps > STARTUP_STEPS
         is_real_evaluation = is_past_start and not data.activity.has_rollouts
-        matters = data.activity.has_loader or (data.sharding_enabled and is_real_evaluation)
+        matters = data.activity.has_loader or (
+            data.division.sharding_enabled and is_real_evaluation
+        )
         # Scripts make decisions from an epoch's score. Within an epoch, one repeat is harmless.
         min_stale = 1 if is_new_epoch else 2
         if matters and self._stale_evaluations >= min_stale:
@@ -461,10 +466,14 @@ class DataChecks:
         data = self._data
         rates = self._learning_rates
         # A slower machine follows the run's learning rate, and not its own schedule.
-        is_slower = data.plan.steps[data.machine] < max(data.plan.steps)
-        if not data.sharded_loaders or self._rounds.state_keeper.run_has_ended or is_slower:
+        is_slower = data.division.plan.steps[data.machine] < max(data.division.plan.steps)
+        if (
+            not data.division.sharded_loaders
+            or self._rounds.state_keeper.run_has_ended
+            or is_slower
+        ):
             return
-        if data.splits_steps:
+        if data.division.splits_steps:
             return
         shard = self._newest_shard()
         fraction = shard.fraction
@@ -476,7 +485,9 @@ class DataChecks:
             # A scheduler that steps once per epoch has a far lower count than the script.
             counts_steps = 2 * steps > self._rounds.script_steps
             # Earlier epochs may have had another ratio of steps.
-            earlier = (replace(shard, steps=plan.steps).fraction for plan in data.plans[:-1])
+            earlier = (
+                replace(shard, steps=plan.steps).fraction for plan in data.division.plans[:-1]
+            )
             fractions = [fraction, *earlier]
             # The shard explains the early end if the schedule got about as far as its fraction.
             is_explained = 0.9 * min(fractions) < steps / total < 1.1 * max(fractions)
@@ -485,7 +496,7 @@ class DataChecks:
         else:
             # A rate that changes in every round depends on steps, and not on epochs.
             changes_each_round = len(set(rates[-3:])) == 3
-            epochs = data.completed_epochs
+            epochs = data.sweeps.completed_epochs
             counts_steps = changes_each_round and epochs > 0 and len(rates) > 2 * epochs
             is_still_high = counts_steps and rates[-1] > 0.2 * max(rates)
             is_cut_short = is_still_high and not data.roles.length_was_used
@@ -509,7 +520,7 @@ class DataChecks:
             if overlap.was_likely_throughout and not self.error:
                 self._warn_of_same_batches(rank)
         tally = self._sample_counts
-        roles = list(self._data.sharded_loaders.values())
+        roles = list(self._data.division.sharded_loaders.values())
         if not (is_last and tally.trained and is_first_rank()):
             return
         text = f"the machines together have trained on {tally.trained:,.0f} samples"

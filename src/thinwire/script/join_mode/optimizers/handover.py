@@ -50,7 +50,7 @@ class Handover:
     """Sends one optimizer's training state to new machines, or receives it on a new machine.
 
     Args:
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         protocol: runs the optimizer's rounds.
         is_late: whether the run has taken steps that this script has not.
     """
@@ -64,7 +64,7 @@ class Handover:
     def step_ends(self, optimizer: Optimizer) -> None:
         """Runs on all ranks, after each step at which the script is not behind the run."""
         old_plan = self._last_plan
-        plan = self._last_plan = self._data.plans[-1]
+        plan = self._last_plan = self._data.division.plans[-1]
         machine = self._data.machine
         senders = sorted({*old_plan.active_machines} & {*plan.members})
         newcomers = {*plan.members} - {*old_plan.members}
@@ -81,7 +81,7 @@ class Handover:
         return f"{own_training().number}.{self._protocol.phase.optimizer}.{plan.number}"
 
     def _send_state(self, optimizer: Optimizer, plan: Plan) -> None:
-        payload: dict[str, Any] = {"learned": read_learned(optimizer, self._data)}
+        payload: dict[str, Any] = {"learned": read_learned(optimizer, self._data.activity.fit)}
         payload["scalers"] = [scaler.state_dict() for scaler in _scalers(optimizer)]
         # Reading a sharded optimizer's state is a collective, and the state differs between ranks.
         if own_ranks()[1] == 1 and self._protocol.may_pause and self._is_affordable(optimizer):
@@ -109,7 +109,7 @@ class Handover:
             payload = broadcast_value(payload, params_of(optimizer)[0].device)
         if (state := payload.get("optimizer")) is not None:
             load_state(optimizer, state.pop("state"), state)
-        write_learned(optimizer, self._data, payload.get("learned", {}))
+        write_learned(optimizer, self._data.activity.fit, payload.get("learned", {}))
         for scaler, state in zip(_scalers(optimizer), payload.get("scalers", ()), strict=False):
             scaler.load_state_dict(state)
         if rank == 0 and "optimizer" in payload:

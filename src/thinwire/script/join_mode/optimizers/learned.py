@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from thinwire.base import tensor_file
 from thinwire.base.heap import objects_of
 from thinwire.local_steps.worker.held import params_of
-from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.watch.fit import Fit
 from thinwire.script.loads import ROUNDS_STATE_KEY
 from thinwire.sync.common.objects import OF_MACHINE
 from thinwire.trainers.hooked import innermost
@@ -31,7 +31,7 @@ Learned = dict[str, Any]
 """The result of `read_learned`: plain data and tensors, in the form in which they are stored."""
 
 
-def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
+def read_learned(optimizer: Optimizer, fit: Fit | None) -> Learned:
     """Returns the learning rates, and the state of the schedulers and the trainer's callbacks."""
     by_metric, by_step = _find_schedulers(optimizer)
     learned: Learned = {"schedulers": [scheduler.state_dict() for scheduler in by_metric]}
@@ -39,19 +39,19 @@ def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
     if by_metric or not by_step:
         rates = (group.get("lr") for group in optimizer.param_groups)
         learned["rates"] = [None if rate is None else float(rate) for rate in rates]
-    if data.trainer_state is not None:
-        learned["trainer"] = data.trainer_state.read()
+    if fit is not None:
+        learned["trainer"] = fit.state.read()
     return {name: value for name, value in learned.items() if tensor_file.is_plain(value)}
 
 
-def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> None:
+def write_learned(optimizer: Optimizer, fit: Fit | None, learned: Learned) -> None:
     """Loads the state that `read_learned` has returned on another machine."""
     by_metric, _ = _find_schedulers(optimizer)
     for scheduler, state in zip(by_metric, learned.get("schedulers", ()), strict=False):
         scheduler.load_state_dict(state)
     set_rates(optimizer, learned.get("rates", ()))
-    if data.trainer_state is not None and "trainer" in learned:
-        data.trainer_state.write(learned["trainer"])
+    if fit is not None and "trainer" in learned:
+        fit.state.write(learned["trainer"])
 
 
 def _find_schedulers(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:

@@ -7,18 +7,22 @@ A *round* is the exchange in which the machines combine their updates after some
 
 from __future__ import annotations
 
+from typing import Any
+
 from torch.optim import Optimizer
 
 from thinwire.base.private_apis.torch import default_store
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.membership.peers import must_join
 from thinwire.coordination.plans.timer import StepTimer, StepTimes, TimedStep
-from thinwire.coordination.state.phases import Phase
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.ending import all_agree
-from thinwire.script.follower import Deferred, ScriptFollower
-from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.follower import Deferred
+from thinwire.script.join_mode.optimizers.counted_steps import (
+    TRAINED_INTERVAL,
+    CountedSteps,
+    CountStart,
+)
 from thinwire.script.join_mode.optimizers.ddp import store_key
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.trainers.site_join import OPEN_BLOCKS
@@ -31,22 +35,19 @@ class PlainSteps(CountedSteps, Deferred):
     """Follows one optimizer until another machine joins.
 
     Args:
-        optimizer, phase, origin, data, follower: see `CountedSteps`.
+        optimizer, start: see `CountedSteps`.
         channel: the channel to the launcher.
         was_cut_off: whether the machine trains alone because the store has failed.
+
+    Attributes:
+        trained: the indices of all tensors that the optimizer has trained.
     """
 
     def __init__(
-        self,
-        optimizer: Optimizer,
-        phase: Phase,
-        origin: str,
-        data: MachineData,
-        follower: ScriptFollower,
-        channel: Channel,
-        was_cut_off: bool,
+        self, optimizer: Optimizer, start: CountStart, channel: Channel, was_cut_off: bool
     ) -> None:
-        super().__init__(optimizer, phase, origin, data, follower)
+        super().__init__(optimizer, start)
+        self.trained = set(start.phase.trained)
         self._channel = channel
         self._was_cut_off = was_cut_off
         self._times = StepTimes()
@@ -74,13 +75,22 @@ class PlainSteps(CountedSteps, Deferred):
         key = f"thinwire/wanted/{store_key(self.phase.optimizer, self._follower.passes)}"
         return size == 1 or all_agree(default_store(), key, size, True, RANKS_TIMEOUT)
 
-    def _step_is_counted(self) -> None:
-        super()._step_is_counted()
-        self._data.splitter.take_weight(())  # This step's passes must not count in a later step.
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._begun_at is None:
+            return
+        self._count_step()
+        if self.steps % TRAINED_INTERVAL == 0:
+            self._look_at_tensors(optimizer)
+        self._data.splitter.finish_step()
         self._timer.step_ends(TimedStep(1.0))
         self._timer.step_begins()
+        self._listener.stepped_without_rounds(self, was_fast_forwarded=False)
+
+    def _look_at_tensors(self, optimizer: Optimizer) -> None:
+        self.trained.update(n for n, p in enumerate(params_of(optimizer)) if p.requires_grad)
 
     def remove_hooks(self) -> None:
         whole_steps = self._data.splitter.whole_steps
-        whole_steps.seconds = self._times.seconds_alone() or whole_steps.seconds
+        whole_steps.record_seconds(self._times.seconds_alone())
+        whole_steps.record_steps_alone(self.steps - self.phase.step)
         super().remove_hooks()

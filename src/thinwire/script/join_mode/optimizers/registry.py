@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
+from typing import cast
 from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
@@ -23,7 +23,6 @@ from thinwire.coordination.machine.channel import SAVED
 from thinwire.coordination.machine.inputs import read_files, report_inputs
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.origin import Origin, OriginCheck, name_of_run
-from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.state.phases import Phase, has_rounds, read_newest_phase
 from thinwire.coordination.state.trainings import begin_training
 from thinwire.coordination.store.calls import unless_stopped
@@ -33,7 +32,7 @@ from thinwire.script.follower import ScriptFollower
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.launcher import launcher_channel
-from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps, CountStart
 from thinwire.script.join_mode.optimizers.plain_steps import PlainSteps
 from thinwire.script.join_mode.optimizers.state import (
     IN_DATA,
@@ -61,37 +60,34 @@ from thinwire.script.join_mode.process.store import (
 from thinwire.script.join_mode.process.training_check import TrainingCheck
 from thinwire.script.join_mode.progress.reporter import Reporter
 from thinwire.script.join_mode.watch.activity import SavedPosition
+from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.sync.state.states import Steps
-
-Counted = TypeVar("Counted", bound=CountedSteps)
 
 
 class OptimizerRegistry:
     """The state of this process's optimizers that both local and synchronous steps need.
 
     At an optimizer's first step, world.py calls `number_of`. The code in stepping/ then calls
-    `arrive` (for synchronous steps only once), and starts rounds, or calls `defer` or
-    `count_steps`.
+    `arrive` (for synchronous steps only once), and starts rounds, or calls `defer`, or
+    `start_counting` and `begin_without_rounds`.
 
     Args:
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         follower: the `ScriptFollower` of this process.
-        on_step: a callback that runs after each step of any optimizer.
+        train_mode: is told of each step of any optimizer.
 
     Attributes:
         sample_counts: the number of samples that all machines together have trained on.
         reporter: reports the script's progress to the launcher; None if this host has no launcher.
         training_check: compares this machine with the run; None if this host has no launcher.
-        synchronous_steps: returns the step counts of the optimizers with synchronous steps.
         new: maps each optimizer that was created since the last step to the count of backward
             passes at its creation.
         numbers: the numbers that identify the optimizers that have trained.
-        step_of_trainer: the step at which a trainer with split steps has resumed; otherwise 0.
     """
 
     def __init__(
-        self, data: MachineData, follower: ScriptFollower, on_step: Callable[[], None]
+        self, data: MachineData, follower: ScriptFollower, train_mode: TrainModeWatch
     ) -> None:
         self.data = data
         self.follower = follower
@@ -99,24 +95,38 @@ class OptimizerRegistry:
         launcher = launcher_channel()
         self.reporter = Reporter(launcher, data, self.sample_counts) if launcher else None
         self.training_check = TrainingCheck(data, launcher) if launcher else None
-        self.synchronous_steps: Callable[[], Steps] = dict
         self.new: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self.numbers: list[int] = []
-        self.step_of_trainer = 0
-        self._on_step = on_step
+        self._step_of_trainer = 0  # At which a trainer with split steps has resumed.
+        self._train_mode = train_mode
         self._origins: dict[int, str] = {}
         self._has_begun = False
+
+    def add_new(self, optimizer: Optimizer) -> None:
+        """Records an optimizer that the script has just created."""
+        self.new[optimizer] = self.follower.passes
+
+    def trainer_resumes(self, step: int) -> None:
+        """Records the step at which a trainer continues. It counts only if steps are split."""
+        self._step_of_trainer = step if self.data.division.splits_steps else 0
+
+    def script_steps(self) -> int:
+        """Returns the step count of the newest optimizer that trains, or 0 if there is none."""
+        steps = [rounds.script_steps for rounds in self.follower.rounds]
+        plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
+        steps += [cast(CountedSteps, counter).steps for counter in plain]
+        return steps[-1] if steps else 0
 
     def stepped(self) -> None:
         """Records a step of any optimizer."""
         if self.new:
             self.new.clear()
-        self._on_step()
+        self._train_mode.stepped()
 
     def loaded_steps(self, optimizer: Optimizer) -> int:
         """Returns the step count in an optimizer's state; 0 if backward hooks took those steps."""
         # Plain SGD keeps no step count.
-        steps = steps_taken(optimizer) or self.step_of_trainer
+        steps = steps_taken(optimizer) or self._step_of_trainer
         passes = self.follower.passes - self.new.get(optimizer, self.follower.passes)
         # More steps than backward passes since its creation can only come from a checkpoint.
         return steps if optimizer in WAS_LOADED or steps > passes else 0
@@ -190,25 +200,23 @@ class OptimizerRegistry:
         if number not in self._origins and (not self.numbers or self.steps_of(optimizer)):
             check = partial(self._check_origin, optimizer, number, is_synchronous)
             self._origins[number] = of_first_rank(check, *own_ranks())
-        if not (data.splits_steps or data.is_elastic) or self.reporter is None:
+        if not (data.division.splits_steps or data.is_elastic) or self.reporter is None:
             return True
         find = partial(self._find_first_members, optimizer, number, models, is_synchronous)
         members = of_first_rank(find, *own_ranks())
-        self.note_start(optimizer, number)
+        self.note_start(optimizer, number, earlier_steps={})
         if members and data.is_elastic and not self.follower.rounds:
             active_machines = members[: data.step_sampler.cut.capacity or None]
-            data.step_sampler.plans = [
-                Plan.equal(data.plans[-1].unit, active_machines, data.machines)
-            ]
+            data.step_sampler.start_with(active_machines, data.machines)
         return bool(members)
 
-    def note_start(self, optimizer: Optimizer, number: int) -> None:
+    def note_start(self, optimizer: Optimizer, number: int, earlier_steps: Steps) -> None:
         """Stores how an optimizer begins, for a script that resumes without the earlier ones."""
         channel = launcher_channel()
         if channel is None or own_ranks()[0] or self.steps_of(optimizer):
             return
-        if self.data.splits_steps and (channel.view().is_connected or not self.numbers):
-            start = OptimizerStart.of(optimizer, self.synchronous_steps())
+        if self.data.division.splits_steps and (channel.view().is_connected or not self.numbers):
+            start = OptimizerStart.of(optimizer, earlier_steps)
             training_driver().drive(unless_stopped(store_start(number, start)))
 
     def origin_of(self, number: int) -> str:
@@ -262,63 +270,70 @@ class OptimizerRegistry:
         # With synchronous steps, machines that train alone give their state on request.
         awaits_models = not is_synchronous
         members = drive(
-            arrival.first_members(steps, nbytes, data.plans[-1].active_machines, awaits_models)
+            arrival.first_members(
+                steps, nbytes, data.division.plans[-1].active_machines, awaits_models
+            )
         )
         return members or ([data.machine] if self.follower.rounds else [])
 
+    # Optimizers without rounds.
+
     def defer(
         self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
-    ) -> PlainSteps:
-        """Lets an optimizer train alone until it needs rounds, and returns its step counter."""
+    ) -> None:
+        """Lets an optimizer train alone until it needs rounds."""
         data = self.data
         channel = launcher_channel()
         assert channel is not None
         if not self.follower.rounds:
-            data.step_sampler.plans = [
-                Plan.equal(data.plans[-1].unit, [data.machine], data.machines)
-            ]
-        kind = partial(PlainSteps, channel=channel, was_cut_off=was_cut_off)
-        plain = self.count_steps(optimizer, number, trained, kind, is_alone=True)
+            data.step_sampler.start_with([data.machine], data.machines)
+        start = self.start_counting(optimizer, number, trained)
+        plain = PlainSteps(optimizer, start, channel, was_cut_off)
+        self.begin_without_rounds(optimizer, plain, is_alone=True)
         self.follower.defer(optimizer, plain)
-        return plain
 
-    def count_steps(
-        self,
-        optimizer: Optimizer,
-        number: int,
-        trained: list[int],
-        kind: Callable[[Optimizer, Phase, str, MachineData, ScriptFollower], Counted],
-        is_alone: bool,
-    ) -> Counted:
-        """Creates a step counter by calling `kind`, for an optimizer that has no rounds."""
-        data = self.data
-        assert self.reporter is not None
+    def start_counting(self, optimizer: Optimizer, number: int, trained: list[int]) -> CountStart:
+        """Takes over what an optimizer has loaded. `trained` indexes the tensors that it trains."""
         steps = self.steps_of(optimizer)
-        origin = LOADED_STATES.get(optimizer, {}).get(RUN) or self.origin_of(number)
-        LOADED_STATES.pop(optimizer, None)
-        phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
-        plain = kind(optimizer, phase, origin, data, self.follower)
-        plain.on_step = partial(self._stepped_alone, plain)
-        plain.on_end = partial(self._ended_alone, phase)
+        origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or self.origin_of(number)
+        phase = Phase(number, 0, steps, self.data.machine, trained, own_training().number)
+        return CountStart(phase, origin, self.data, self.follower, self)
+
+    def begin_without_rounds(
+        self, optimizer: Optimizer, counter: CountedSteps, is_alone: bool
+    ) -> None:
+        """Tells the launcher that an optimizer begins to train."""
+        assert self.reporter is not None
+        phase = counter.phase
         is_first = own_ranks()[0] == 0
         if is_first:
-            self.training_begins(steps)
-        self.numbers.append(number)
-        self.reporter.begins(number, steps, is_first)
+            self.training_begins(phase.step)
+        self.numbers.append(phase.optimizer)
+        self.reporter.begins(phase.optimizer, phase.step, is_first)
         self.reporter.tracker.trains(phase.folder, is_alone)
-        self.follower.saves.follow_equal_weights(params_of(optimizer), lambda: plain.steps)
-        return plain
+        self.follower.saves.follow_equal_weights(params_of(optimizer), lambda: counter.steps)
 
-    def _stepped_alone(self, plain: CountedSteps) -> None:
-        """Reports a step of an optimizer without rounds, whether deferred or synchronous."""
+    def stepped_without_rounds(self, counter: CountedSteps, was_fast_forwarded: bool) -> None:
+        """Reports a step of an optimizer that is deferred, or takes synchronous steps."""
+        activity = self.data.activity
+        number = counter.phase.optimizer
         self.stepped()
-        self.data.activity.on_step(plain.phase.optimizer, plain.steps)
-        if self.reporter is not None:
-            last_step = self.data.last_step if self.data.has_trainer else 0
-            self.reporter.is_behind(plain.steps_behind, trains=not plain.was_idle)
-            self.reporter.stepped(plain.phase.optimizer, plain.steps, last_step, 1.0)
-            if plain.was_idle or self.reporter.catch_up.first_step:
-                self.reporter.follow_catch_up(plain.was_idle, plain.is_behind)
+        activity.on_step(number, counter.steps)
+        if (reporter := self.reporter) is not None:
+            reporter.is_behind(counter.steps_behind, trains=not was_fast_forwarded)
+            reporter.stepped(
+                number, counter.steps, activity.fit.last_step if activity.fit else 0, 1.0
+            )
+            if was_fast_forwarded or reporter.catch_up.first_step:
+                reporter.follow_catch_up(was_fast_forwarded, counter.is_behind)
+
+    def ended_without_rounds(self, counter: CountedSteps) -> None:
+        """Reports the end of such an optimizer's training."""
+        assert self.reporter is not None
+        self.reporter.tracker.has_trained(counter.phase.folder)
+        self.optimizer_ended()
+
+    # Trainings.
 
     def training_begins(self, script_steps: int) -> None:
         """Tells the launcher of the first optimizer that trains; only the first rank calls it."""
@@ -334,20 +349,14 @@ class OptimizerRegistry:
                 SAVED, json.dumps(os.path.abspath(path))
             )
 
-    def _ended_alone(self, phase: Phase) -> None:
-        assert self.reporter is not None
-        self.reporter.tracker.has_trained(phase.folder)
-        self.optimizer_ended()
-
     def optimizer_ended(self) -> None:
         """Resets the state of the current training, unless another optimizer still trains."""
         if self.follower.rounds or self.follower.plain:
             return
         # A trainer's fit has ended.
-        self.step_of_trainer = 0
+        self._step_of_trainer = 0
         self.data.roles.forget_declared()
         self.data.splitter.training_begins()
-        self.data.counts_epochs = None
         self.data.activity.on_evaluation_begin(ends_visibly=False)
         if self.reporter is not None:
             self.reporter.training_ends()

@@ -8,8 +8,6 @@ through it to catch up with the run. The *baseline* is the time that a single ma
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import islice
-from statistics import fmean
 
 from torch import Tensor
 
@@ -30,7 +28,7 @@ from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.runtime.forecaster import Elapsed
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.step import StepTotal
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
 
@@ -53,11 +51,12 @@ class SplitSteps:
     `take_update_info` when a round (an exchange of updates) begins, and then `round_is_applied`.
 
     Args:
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         rounds: the optimizer's rounds.
         protocol: the group that runs the rounds.
 
     Attributes:
+        timer: times the script's work in each step.
         parts_per_step: how many parts the last step has had.
     """
 
@@ -67,40 +66,36 @@ class SplitSteps:
         self._rounds = rounds
         self._protocol = protocol
         self._times = StepTimes()
-        self._timer = StepTimer(rounds.worker.named[0][1].device, self._times.add)
+        self.timer = StepTimer(rounds.worker.named[0][1].device, self._times.add)
         self._speed_up = SpeedUp()
         self._baseline = rounds.runner.pacer.baseline
         self._baseline.whole_seconds = 0.0
-        self._began_at = splitter.began_at or REAL.monotonic()
+        self._began_at = splitter.training.began_at or REAL.monotonic()
         self._ended_at = self._began_at
-        self._counts = data.activity.counts._replace(backward=0)
-        self._seen_parts = 0
+        self._counts = data.activity.counts
         self.parts_per_step = 1
         self._weight: float | Tensor = 0
         self._base = protocol.state.base
         self._idle_steps = 0
         self._trained_samples = 0
-        self._steps = splitter.plain_steps
+        self._steps_alone = splitter.whole_steps.steps_alone
+        self._steps = self._steps_alone
         self._whole_steps = 0
         self._has_checked_time_saved = False
         self._has_begun = False
         rounds.after_step.append(self._step_begins)
-        splitter.on_micro_batch.append(self._timer.mark_micro_batch)
-        rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
-        splitter.other_parts.on_wait.append(self._timer.leave_out)
-        rounds.on_detach.callback(splitter.other_parts.on_wait.remove, self._timer.leave_out)
 
     @property
     def is_idle(self) -> bool:
         """Whether the samples of the current step are already covered by another update."""
         # Before a restart, this machine may already have posted the coming round's update.
         is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
-        return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
+        return self._data.division.splits_steps and (self._splitter.is_idle or is_repeat)
 
     # Steps.
 
     def _step_begins(self) -> None:
-        self._timer.step_begins()
+        self.timer.step_begins()
         self._ended_at = REAL.monotonic()
         if not self._has_begun:
             self._has_begun = True
@@ -121,39 +116,32 @@ class SplitSteps:
             has_evaluated=counts.eval_forwards > self._counts.eval_forwards,
             is_beside_round=bool(self._rounds.runner.on_way),
         )
-        if data.splits_steps:
-            parts = self._take_parts(counts.backward - self._counts.backward)
-            plan = data.step_sampler.valid_plan(parts[0].plan)
-            step = step._replace(fraction=fmean(part.fraction for part in parts), plan=plan.number)
+        if data.division.splits_steps:
+            total = self._splitter.finish_step()
+            self._add_to_update(total)
+            plan = data.step_sampler.valid_plan(total.plan)
+            step = step._replace(fraction=total.fraction, plan=plan.number)
             self._check(step, plan)
         self._counts = counts
         self._steps += 1
-        self._timer.step_ends(step)
+        self.timer.step_ends(step)
 
     def step_is_fast_forwarded(self) -> None:
         """Discards the parts and time of a step that the script ran through without training."""
         self._counts = self._data.activity.counts
-        self._seen_parts = self._splitter.count
-        self._splitter.take_weight(())
-        self._data.samples_trained = self._trained_samples
-        self._timer.step_begins()
+        self._splitter.finish_step()
+        self._data.samples.rewind(self._trained_samples)
+        self.timer.step_begins()
         self._speed_up.is_alone()
 
-    def _take_parts(self, backward_passes: int) -> list[StepPart]:
-        """Returns this machine's parts of the last step, the newest first."""
-        splitter = self._splitter
-        # A resumed script has skipped some parts, and one that caches its batches gets no new part.
-        self.parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
-        self._seen_parts = splitter.count
-        parts = list(islice(reversed(splitter.parts), self.parts_per_step))
-        weight = splitter.take_weight(parts)
+    def _add_to_update(self, total: StepTotal) -> None:
+        self.parts_per_step = total.parts
         if self.is_idle:
             self._idle_steps += 1
-            self._data.samples_trained = self._trained_samples
+            self._data.samples.rewind(self._trained_samples)
         else:
-            self._weight = self._weight + weight
-        self._trained_samples = self._data.samples_trained
-        return parts
+            self._weight = self._weight + total.weight
+        self._trained_samples = self._data.samples.trained
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
         """Warns if many steps in a row stay whole although several machines have a share."""
@@ -161,17 +149,17 @@ class SplitSteps:
         active_machines = len(plan.active_machines)
         is_whole = step.fraction > 0.999 and active_machines > 1
         # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
-        is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
+        is_trial = self._data.roles.newest_declared is not None and self._data.activity.fit is None
         self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
         if self._whole_steps == MAX_WHOLE_STEPS:
-            splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
+            splitter.choice.log.whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
 
     # Rounds.
 
     def take_update_info(self) -> UpdateInfo:
         """Returns the weight and the idle flag of the update for the steps since the last call."""
         weight = round(float(self._weight))
-        lacks_share = self._data.machine not in self._data.plans[-1].active_machines
+        lacks_share = self._data.machine not in self._data.division.plans[-1].active_machines
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
         self._weight = 0
         self._idle_steps = 0
@@ -190,12 +178,13 @@ class SplitSteps:
         self._baseline.paused = self._times.paused
         data = self._data
         # A machine that is slower, or has no share, has not taken all of the run's steps.
-        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
+        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.division.fractions[data.machine]
         span = self._speed_up.span() if keeps_pace else ()
         if len(steps) < MIN_STEPS:
             return StepReport(steps[-1].plan if steps else 0, span=span)
         whole_steps = self._splitter.whole_steps
-        whole_steps.seconds = self._times.alone = self._times.alone or whole_steps.seconds
+        whole_steps.record_seconds(self._times.alone)
+        self._times.alone = whole_steps.seconds
         seconds, fraction = self._times.quick()
         whole, is_measured = self._times.whole()
         if is_measured and len(steps) == KEPT_STEPS and not self.is_idle:
@@ -214,7 +203,7 @@ class SplitSteps:
 
     def compare_times(self, metadata: Mapping[int, RoundMetadata]) -> None:
         """Records the step times that the machines have reported in a round."""
-        fractions = self._data.fractions
+        fractions = self._data.division.fractions
         covered = sum(fractions[machine] for machine in metadata)
         self._speed_up.take_reports({m: entry.report for m, entry in metadata.items()}, covered)
 
@@ -243,10 +232,12 @@ class SplitSteps:
         new_steps = sum(step.plan == plan.number for step in times.steps)
         is_steady = not plan.number or new_steps > KEPT_STEPS / 2
         is_settled = assignment.balance.is_balanced and is_steady and len(plan.members) > 1
-        baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
-        if not self._splitter.plain_steps:  # Steps taken alone do not show what a newcomer adds.
+        baseline.whole_seconds = (
+            speed_up.whole if is_settled or not data.division.splits_steps else 0.0
+        )
+        if not self._steps_alone:  # Steps taken alone do not show what a newcomer adds.
             baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
         if (summary := self._rounds.worker.summary) is not None:
             summary.speed_up = speed_up.in_words()
-            if summary.speed_up and self._splitter.plain_steps:
+            if summary.speed_up and self._steps_alone:
                 summary.speed_up += ", not counting the steps before the first round"

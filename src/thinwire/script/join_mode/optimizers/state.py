@@ -31,7 +31,6 @@ from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.step_sampler import MAX_READ_AHEAD
 from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
@@ -82,7 +81,7 @@ def with_position(
     # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
     if optimizer:
         fields[OPTIMIZER] = optimizer
-    ratio = data.plan.steps
+    ratio = data.division.plan.steps
     if len(set(ratio)) > 1:
         fields[SPEED] = [*Fraction(ratio[data.machine], max(ratio)).as_integer_ratio()]
     return {**state, ROUNDS_STATE_KEY: fields} if steps else state
@@ -98,7 +97,7 @@ class StateInStore(StateKeeper):
     Args:
         protocol: the group that runs the rounds.
         script_steps: the script's step count, including the steps before a loaded checkpoint.
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         sample_counts: this process's counts of samples.
         rounds: the optimizer's rounds, which have just received the global model.
 
@@ -169,7 +168,7 @@ class StateInStore(StateKeeper):
         self._epoch_began_at = rounds.runner.position
         self._batches_per_step = 1
         # Until a round compares them, only sharded loaders are known to have the same epochs.
-        self._shares_epochs = not (rounds.round or script_steps) and data.sharding_enabled
+        self._shares_epochs = not (rounds.round or script_steps) and data.division.sharding_enabled
         began_with_other_weights = protocol.state.began_with_other_weights
         self.origin = protocol.state.origin
         self._warn_of_other_start()
@@ -251,13 +250,13 @@ class StateInStore(StateKeeper):
         return self.step_counter.count_step()
 
     def batches_of_epoch(self) -> tuple[int, int] | None:
-        return self._data.batches_of_epoch()
+        return self._data.sweeps.batches_of_epoch()
 
     def last_step_of_trainer(self) -> int:
         return self.step_counter.last_step
 
     def has_trainer(self) -> bool:
-        return self._data.has_trainer
+        return self._data.activity.fit is not None
 
     def step_of_global_model(self) -> int:
         # The protocol's own state includes an overlapped round that no step has applied yet.
@@ -268,11 +267,13 @@ class StateInStore(StateKeeper):
 
     @property
     def _has_equal_speeds(self) -> bool:
-        return len(set(self._data.plan.steps)) == 1
+        return len(set(self._data.division.plan.steps)) == 1
 
     def is_in_step_at_last_batch(self, batches_per_step: int) -> bool:
         self._batches_per_step = batches_per_step
-        return batches_per_step == 1 or self._has_equal_speeds or not self._data.counts_epochs
+        return (
+            batches_per_step == 1 or self._has_equal_speeds or not self.step_counter.counts_epochs
+        )
 
     def _epoch_mark(self) -> list[int]:
         """Returns the value of `ScriptProgress.epoch` for this machine."""
@@ -496,7 +497,7 @@ class StateInStore(StateKeeper):
             raise ConfigError(self._data_error)
         data = self._data
         self.is_fast_forwarding = (
-            data.splits_steps and not data.has_trainer and self.steps_behind > 0
+            data.division.splits_steps and data.activity.fit is None and self.steps_behind > 0
         )
         if self.is_fast_forwarding and not self._saved_rates:
             self._shrink_gradients()
@@ -521,8 +522,8 @@ class StateInStore(StateKeeper):
 
         Otherwise Adam's state would remember the larger noise for many steps.
         """
-        usual = 1 / len({*self._data.plans[-1].active_machines, self._data.machine})
-        ratio = self._data.splitter.parts[-1].fraction / usual
+        usual = 1 / len({*self._data.division.plans[-1].active_machines, self._data.machine})
+        ratio = self._data.splitter.part.fraction / usual
         if ratio < 1:
             for p in params_of(self._rounds.inner):
                 if p.grad is not None:
@@ -532,7 +533,7 @@ class StateInStore(StateKeeper):
         step = self._rounds.script_steps
         name = self._protocol.name
         text = f"{name}: this script is at step {step}, and the run at step {run_step}"
-        if not self._data.splits_steps:
+        if not self._data.division.splits_steps:
             LOG.info("%s. While it is behind, its steps take the run's learning rate", text)
 
     def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
@@ -565,9 +566,9 @@ class StateInStore(StateKeeper):
         data = self._data
         for call in self.on_step:
             call()
-        if data.splits_steps and not data.has_trainer:
+        if data.division.splits_steps and data.activity.fit is None:
             # Far behind the run, the loader yields the smallest possible part of each batch.
-            data.step_sampler.skims = self.steps_behind > MAX_READ_AHEAD
+            data.step_sampler.follow_backlog(self.steps_behind)
         if self.is_fast_forwarding:
             self.step_counter.step_is_fast_forwarded()
             return
@@ -575,7 +576,7 @@ class StateInStore(StateKeeper):
             self._script_saves()
         self.checks.step_ends()
         self.step_counter.step_ends()
-        if data.splits_steps and not self.steps_behind:
+        if data.division.splits_steps and not self.steps_behind:
             self._handover.step_ends(rounds.inner)
         H = H_at(rounds.H, rounds.round)
         trains_longer = (

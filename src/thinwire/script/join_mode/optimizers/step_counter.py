@@ -26,6 +26,7 @@ from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.plans.step_sampler import StepWeights
 from thinwire.coordination.plans.stored import store_plans
 from thinwire.coordination.plans.streak import MIN_ROUNDS
+from thinwire.coordination.plans.timer import StepTimer
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.local_steps.join_protocol.rounds.planning import Planning
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
@@ -36,7 +37,8 @@ from thinwire.script.join_mode.data.batch_size import (
     note_on_fixed_steps,
     warning_for,
 )
-from thinwire.script.join_mode.data.loaders import MachineData, OpenSweep
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.data.records import OpenSweep
 from thinwire.script.join_mode.optimizers.split_steps import SplitSteps
 from thinwire.script.join_mode.process.first_plan import cache_step_time
 from thinwire.script.join_mode.process.store import training_driver
@@ -45,8 +47,6 @@ from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
 
-MAX_STEPS_WITHOUT_LEADER = 64
-"""If the optimizer that chooses the plans pauses for this many steps, another one takes over."""
 MIN_SPEEDUP_TO_WARN = 1.25
 """If the plan cannot change, a warning is logged when a new plan would give this speedup."""
 
@@ -66,7 +66,7 @@ class StepCounter:
     round begins, and `apply_run_state` when its result is applied.
 
     Args:
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         protocol: the group that runs the rounds.
         rounds: the optimizer's rounds.
 
@@ -79,7 +79,9 @@ class StepCounter:
         self._data = data
         self._protocol = protocol
         self._rounds = rounds
-        self._planning = Planning(protocol, rounds.runner, data.step_sampler, data.work, _store)
+        self._planning = Planning(
+            protocol, rounds.runner, data.step_sampler, data.division.work, _store
+        )
         rounds.on_detach.callback(self._planning.resign)
         self._speed = command_options()["join"].get("speed") or 0.0
         self._rounds_seen = 0
@@ -101,17 +103,28 @@ class StepCounter:
         self._run_step = 0
         self._is_shortened = False  # Whether sharding reduces the number of steps.
         self._split: SplitSteps | None = None
-        if data.wants_split:
+        if data.division.wants_split:
             self._split = SplitSteps(data, rounds, protocol)
             protocol.on_metadata.append(self._split.compare_times)
-        data.on_epoch_end.append(self._epoch_ends)
-        rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
+        self._loop_counts_epochs: bool | None = None  # Known after the first step.
+        self._has_suggested_speeds = False
         self._follow_plan()
 
     @property
     def speed(self) -> Fraction:
         """This machine's steps per step of the fastest machine; 0 if it takes no part."""
         return Fraction(self._steps[self._data.machine], max(self._steps))
+
+    @property
+    def counts_epochs(self) -> bool:
+        """Whether the script is known to end when a loader does."""
+        fit = self._data.activity.fit
+        return bool(self._loop_counts_epochs) if fit is None else fit.counts_epochs
+
+    @property
+    def timer(self) -> StepTimer | None:
+        """The timer of the script's steps; None unless the run tries to split them."""
+        return None if self._split is None else self._split.timer
 
     @property
     def scale(self) -> Fraction | None:
@@ -122,7 +135,7 @@ class StepCounter:
         if self.last_step:
             # The speed is not enough: the last step may be fixed, or depend on a loader's length.
             return Fraction(self._last_of_fastest, self.last_step) or None
-        return 1 / self.speed if data.counts_epochs and data.shards_all_loaders else Fraction(1)
+        return 1 / self.speed if self.counts_epochs and data.shards_all_loaders else Fraction(1)
 
     @property
     def is_idle(self) -> bool:
@@ -138,9 +151,9 @@ class StepCounter:
     def count_step(self) -> tuple[int, int]:
         """Returns the weight of a step for the rounds, and its weight for the script's progress."""
         data = self._data
-        if data.counts_epochs is None:
-            data.counts_epochs = counts_epochs()
-        if (latest := data.latest_training_sweep()) is not None:
+        if self._loop_counts_epochs is None and data.activity.fit is None:
+            self._loop_counts_epochs = counts_epochs()
+        if (latest := data.sweeps.latest_training_sweep()) is not None:
             fetched = latest.batches_yielded
             is_same_sweep = 0 < self._fetched <= fetched
             # The key is added even with a count of 0, since the order of keys breaks ties.
@@ -148,7 +161,9 @@ class StepCounter:
             self._fetched = fetched
         self._follow_plan()
         if latest is not None:
-            is_shortened = data.counts_epochs and latest.is_sharded and not data.splits_steps
+            is_shortened = (
+                self.counts_epochs and latest.is_sharded and not data.division.splits_steps
+            )
             if is_shortened != self._is_shortened:
                 self._is_shortened = is_shortened
                 self._update_step_ratio()
@@ -166,7 +181,7 @@ class StepCounter:
         if self._run_step - self._rounds.script_steps > 2 * max(self._steps):
             # This machine fell behind while it was slow. It reads the rest of its small shard at
             # the speed that the newest plan has measured, and so catches up.
-            newest = data.plans[-1].steps
+            newest = data.division.plans[-1].steps
             if newest != self._steps and newest[data.machine]:
                 step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
         if runner.until_meeting <= step_weight:  # Later, the sweep may no longer exist.
@@ -175,15 +190,7 @@ class StepCounter:
 
     def step_ends(self) -> None:
         """Runs after each step that the optimizer has really taken, before any round."""
-        data = self._data
-        steps = data.activity.counts.steps
-        if (
-            data.step_sampler.leader is None
-            or steps - data.leader_stepped_at > MAX_STEPS_WITHOUT_LEADER
-        ):
-            data.step_sampler.leader = self._planning
-        if self._planning.leads:
-            data.leader_stepped_at = steps
+        self._data.step_sampler.offer_lead(self._planning, self._data.activity.counts.steps)
         if self._split is not None:
             self._split.step_ends()
 
@@ -194,7 +201,7 @@ class StepCounter:
 
     def _update_step_ratio(self) -> None:
         """Tells the worker the ratio of a single machine's step count to this run's step count."""
-        factor = batch_factor(self._data.work().samples, self._steps)
+        factor = batch_factor(self._data.division.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
     def _advise_on_batch_size(self, latest: OpenSweep | None, steps: int) -> None:
@@ -202,28 +209,28 @@ class StepCounter:
         self._may_advise = False
         data = self._data
         # Without a loader, each machine draws its own batches.
-        is_sharded = data.sharding_enabled if latest is None else latest.is_sharded
-        if not is_sharded or self.speed != 1 or data.splits_steps:
+        is_sharded = data.division.sharding_enabled if latest is None else latest.is_sharded
+        if not is_sharded or self.speed != 1 or data.division.splits_steps:
             return
-        factor = batch_factor(data.work().samples, self._steps)
-        may_split = not data.wants_split and len(set(data.shapes())) == 1
+        factor = batch_factor(data.division.work().samples, self._steps)
+        may_split = not data.division.wants_split and len(set(data.division.shapes())) == 1
         role = None if latest is None else latest.role
-        can_split = may_split and data.splitter.cut_for(role).unit != "batch"
-        if data.counts_epochs and latest is not None:
+        can_split = may_split and data.splitter.choice.cut_for(role).unit != "batch"
+        if self.counts_epochs and latest is not None:
             if can_split and (advice := advice_for(steps, factor)):
                 LOG.info("%s", advice)
             if warning := warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return
         # A plain loop may have computed its steps from the loader's length.
-        is_fixed = latest is None or data.has_trainer or not data.roles.length_was_used
+        is_fixed = latest is None or data.activity.fit is not None or not data.roles.length_was_used
         note = note_on_fixed_steps(steps, factor, can_split)
-        if note and is_fixed and not data.wants_split:
+        if note and is_fixed and not data.division.wants_split:
             LOG.info("%s", note)
 
     def _follow_plan(self) -> None:
         data = self._data
-        steps = data.plan.steps
+        steps = data.division.plan.steps
         if steps == self._steps:
             return
         self._steps = steps
@@ -234,11 +241,11 @@ class StepCounter:
 
     def _update_pacer(self) -> None:
         data = self._data
-        members = {*data.plans[-1].members, data.machine}
-        samples = [n if m in members else 0 for m, n in enumerate(data.work().samples)]
+        members = {*data.division.plans[-1].members, data.machine}
+        samples = [n if m in members else 0 for m, n in enumerate(data.division.work().samples)]
         self._rounds.runner.pacer.follow_ratio(self._steps, samples, data.machine)
 
-    def _epoch_ends(self, ended_sweep: OpenSweep) -> None:
+    def epoch_ends(self, ended_sweep: OpenSweep) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""
         rounds = self._rounds
         batches = self._batches_per_step
@@ -271,22 +278,22 @@ class StepCounter:
     def _why_plan_is_fixed(self) -> str:
         """Returns why the plan cannot change; "" if it can."""
         data = self._data
-        if data.plans[0].how == "typed":
+        if data.division.plans[0].how == "typed":
             return "The speeds were set by --speed"
-        if data.plans[0].splits_steps:
+        if data.division.plans[0].splits_steps:
             return "The run has begun with split steps"
-        if data.H:
+        if data.division.H:
             return "With a fixed H all machines take equally many steps, unless --speed is given"
-        if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
+        if self.in_block or (self.counts_epochs and not data.shards_all_loaders):
             return "Each machine reads all its data, unless --speed is given"
-        if data.has_promised_length or sum(p.trains for p in data.open_sweeps()) > 1:
+        if data.lengths.has_promised or sum(p.trains for p in data.sweeps.open_sweeps()) > 1:
             return "The script's epochs cannot change their length; the next run uses these speeds"
         return ""
 
     def _first_unread(self, latest: OpenSweep | None) -> list[int]:
         """Returns the epoch and the position from which another plan could shard the data."""
         if latest is None or not latest.is_sharded:
-            return [] if self._data.sharded_loaders else [0, 0]
+            return [] if self._data.division.sharded_loaders else [0, 0]
         rounds = self._rounds
         rounds_begun = rounds.runner.begun
         # The machine continues to read until it has the round's result: for the `late` steps of
@@ -307,9 +314,13 @@ class StepCounter:
             return samples
         # `samples` already grows with the speed. Machine i's weight becomes n_i * speed_i**power,
         # for n_i samples per step: unchanged with shards, and otherwise inverse to its speed.
-        power = 1 if data.sharded_loaders else -1
+        power = 1 if data.division.sharded_loaders else -1
         speeds = [Fraction(steps, max(self._steps)) for steps in self._steps]
-        pairs = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
+        pairs = [
+            (n * s**power, s)
+            for n, s in zip(data.division.work().samples, speeds, strict=True)
+            if s
+        ]
         mean_speed = sum(weight * s for weight, s in pairs) / sum(weight for weight, _ in pairs)
         worker.drift.stretch = float(mean_speed / speed)
         return round(samples * speed ** (power - 1))
@@ -324,7 +335,7 @@ class StepCounter:
         )
         split = self._split
         report = StepReport() if split is None else split.report(self._steps_alone())
-        if split is not None and self._data.splits_steps:
+        if split is not None and self._data.division.splits_steps:
             update = split.take_update_info()
             unread = self._planning.unread_slot(split.parts_per_step)
         else:
@@ -332,7 +343,7 @@ class StepCounter:
             can_change = self._data.machines > 1 and not self._why_plan_is_fixed()
             unread = tuple(self._unread) if can_change else ()
             seconds = float(f"{self._rounds.runner.pacer.quick_step_seconds:.3g}")
-            report = report._replace(plan=self._data.plan.number, seconds=seconds)
+            report = report._replace(plan=self._data.division.plan.number, seconds=seconds)
         self._unread = []
         report = report._replace(speed=self._speed, unread=unread)
         return metadata._replace(update=update, script=script, report=report)
@@ -340,16 +351,22 @@ class StepCounter:
     def _steps_alone(self) -> float:
         """Returns how many steps this machine's command takes alone for each step of the run."""
         data = self._data
-        is_fixed = not data.sharded_loaders or (data.has_trainer and not data.counts_epochs)
-        if data.splits_steps or is_fixed or not (self.speed and data.fractions[data.machine]):
+        is_fixed = not data.division.sharded_loaders or (
+            data.activity.fit is not None and not self.counts_epochs
+        )
+        if (
+            data.division.splits_steps
+            or is_fixed
+            or not (self.speed and data.division.fractions[data.machine])
+        ):
             return 1.0
-        return float(self.speed) / data.fractions[data.machine]
+        return float(self.speed) / data.division.fractions[data.machine]
 
     def apply_run_state(self) -> None:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""
         data = self._data
         state = self._protocol.state
-        old_plan = data.plans[-1]
+        old_plan = data.division.plans[-1]
         self._planning.round_is_applied()
         self._last_of_fastest = state.last_step
         self._run_step = state.most_advanced.step if state.most_advanced else 0
@@ -373,9 +390,9 @@ class StepCounter:
             self._next_cache_round = 2 * self._rounds_seen
             cache_step_time(seconds)
         is_lasting = balance.speeds and balance.streak.rounds >= MIN_ROUNDS
-        is_new = not self._data.has_suggested_speeds
+        is_new = self._planning.leads and not self._has_suggested_speeds
         if is_lasting and is_new and balance.speedup >= MIN_SPEEDUP_TO_WARN:
-            self._data.has_suggested_speeds = True
+            self._has_suggested_speeds = True
             reason = self._why_plan_is_fixed() or "Another machine's script prevents a new plan"
             log_wrong_ratio(plan, balance.speeds, balance.speedup, reason)
 
@@ -383,7 +400,7 @@ class StepCounter:
         """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
         data = self._data
         speed = Fraction(*saved)
-        if speed != self.speed and data.has_promised_length and self._rounds.worker.site.rank == 0:
+        if speed != self.speed and data.lengths.has_promised and self._rounds.worker.site.rank == 0:
             log_warning(
                 "slow-machine",
                 "%s has loaded a checkpoint from a run in which its speed was %.3g, and here it is "
@@ -394,7 +411,7 @@ class StepCounter:
 
     def check_machines(self, saved: SavedPosition) -> None:
         """Warns if a checkpoint counted its batches among another number of machines."""
-        N = self._data.shards
+        N = self._data.division.shards
         if saved.machines in (0, N) or self._rounds.worker.site.rank:
             return
         batches = saved.fetches * abs(N - saved.machines)
@@ -406,7 +423,7 @@ class StepCounter:
                 f"epoch, up to {batches:,} batches {verb}."
             )
         advice = ""
-        if saved.machines == 1 or self._data.splits_steps:
+        if saved.machines == 1 or self._data.division.splits_steps:
             batch = "split" if saved.machines == 1 else "keep"
             advice = f". Split steps count as one machine's: start a new run with --batch {batch}"
         log_warning(

@@ -44,7 +44,7 @@ from thinwire.coordination.store.calls import (
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.local_steps.resolve import resolve
 from thinwire.runs.machine import processor
-from thinwire.script.join_mode.data.loaders import InitialPlans
+from thinwire.script.join_mode.data.division import InitialPlans
 from thinwire.script.join_mode.process import probe
 from thinwire.script.join_mode.requested import asks_for_local_steps
 from thinwire.script.join_mode.watch.roles import is_first_rank

@@ -21,8 +21,8 @@ from thinwire.base.system import REAL
 from thinwire.base.traffic import LinkMeter
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.rendezvous import exchange_shapes
-from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.shape import MachineShape
 from thinwire.coordination.state.phases import Phase
 from thinwire.coordination.store.driver import followed
@@ -31,9 +31,9 @@ from thinwire.local_steps.join_protocol.rounds.environment import Environment
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.store_rounds.cache import DiskCache
 from thinwire.local_steps.store_rounds.cache_folder import open_cache
-from thinwire.script.join_mode.data.loaders import InitialPlans, MachineData
+from thinwire.script.join_mode.data.division import InitialPlans
 from thinwire.script.join_mode.launcher import launcher_channel
-from thinwire.script.join_mode.process.first_plan import fixed_H, own_speed, plans_at_start
+from thinwire.script.join_mode.process.first_plan import own_speed, plans_at_start
 from thinwire.script.join_mode.process.store import TRAFFIC, next_phase, open_driver, own_training
 from thinwire.sync.common.options import MachineOptions
 from thinwire.transport.listener.address import SCHEME
@@ -133,13 +133,7 @@ def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineSh
     return open_driver().drive(shapes)
 
 
-def initial_plans(data: MachineData, shapes: Sequence[MachineShape], cut: Cut) -> InitialPlans:
-    """Returns the run's plans so far, once all machines have a shape."""
-    if data.machines == 1:
-        return InitialPlans([Plan.of_all("batch", (1,))])
-    data.H = fixed_H()
-    if data.is_elastic:
-        return InitialPlans([Plan.equal(cut.unit, [data.machine], data.machines)])
-    has_loader = data.roles.likeliest_training_loader() is not None
-    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, cut)
+def initial_plans(shapes: Sequence[MachineShape], work: Workload, has_loader: bool) -> InitialPlans:
+    """Returns the plans of a run with numbered machines, once all machines have a shape."""
+    plans = plans_at_start(own_identity().machine, shapes, work, has_loader, work.cut)
     return open_driver().drive(plans)

@@ -90,7 +90,7 @@ class TrainingRecipe(NamedTuple):
     def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
         """Returns the recipe of this process at an optimizer's first step."""
         options = command_options()
-        shape = data.shapes()[data.machine]
+        shape = data.division.shapes()[data.machine]
         facts = {
             SHAPE: " x ".join(map(str, (shape.ranks, shape.batch, shape.accumulates))),
             "what is split": data.step_sampler.cut.in_words,
@@ -100,15 +100,15 @@ class TrainingRecipe(NamedTuple):
             method = [options.get(name) for name in ("preset", "arguments", "settings")]
             facts["the method of `thinwire run`"] = json.dumps(method, sort_keys=True)
         probe: Probe = []
-        for open_sweep in [p for p in data.open_sweeps() if p.is_training_sweep()][:1]:
+        for open_sweep in [p for p in data.sweeps.open_sweeps() if p.is_training_sweep()][:1]:
             batch, probe = open_sweep.first_samples()
             facts[SIZE] = str(open_sweep.role.size)
             facts[FILES] = " ".join(map(str, open_sweep.order_of_files()))
             if batch:
                 index, checksum = batch
                 facts[f"the checksum of batch {index} of the data"] = f"{checksum:x}"
-        if data.has_trainer:
-            facts["the trainer's last step"] = str(data.last_step)
+        if data.activity.fit is not None:
+            facts["the trainer's last step"] = str(data.activity.fit.last_step)
         if not resumes:  # On a resume, a schedule may have changed these values.
             facts["the number of parameters"] = f"{sum(p.numel() for p in params_of(optimizer)):,}"
             facts |= {f"{n} of the optimizer": v for n, v in settings_of(optimizer).items()}
@@ -117,7 +117,7 @@ class TrainingRecipe(NamedTuple):
             known_facts, probe, own_program(), incarnation=options["join"]["life"]
         )
         # Unless steps are split, each machine may read a different part of the data.
-        return recipe if data.splits_steps else recipe.with_files({})
+        return recipe if data.division.splits_steps else recipe.with_files({})
 
     def with_files(self, files: Mapping[str, str]) -> TrainingRecipe:
         """Returns this recipe with other `Program.files`."""

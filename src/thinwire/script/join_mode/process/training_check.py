@@ -43,18 +43,18 @@ UNKNOWN_STEP = (
 
 
 class TrainingCheck:
-    """Compares each optimizer's training with the run's. It runs on a machine's first rank.
-
-    Attributes:
-        first_loss: the loss of this process's first backward pass.
-    """
+    """Compares each optimizer's training with the run's. It runs on a machine's first rank."""
 
     def __init__(self, data: MachineData, channel: Channel) -> None:
-        self.first_loss = FirstLoss()
+        self._first_loss = FirstLoss()
         self._data = data
         self._channel = channel
         # The text files that are compared; None before the process's first optimizer.
         self._files: Mapping[str, str] | None = None
+
+    def record_first_loss(self, loss: FirstLoss) -> None:
+        """Records the loss of this process's first backward pass."""
+        self._first_loss = loss
 
     def check(
         self, optimizer: Optimizer, number: int, steps: int, models: Sequence[nn.Module]
@@ -79,15 +79,15 @@ class TrainingCheck:
         if self._files is not None:
             recipe = recipe.with_files(self._files)
         else:
-            is_whole = self._data.splits_steps and self._data.splitter.begins_whole
-            batch_digest = self._data.first_digest if is_whole else 0  # 0: not comparable.
-            result = FirstResult.of(optimizer, models, steps, batch_digest, self.first_loss)
+            is_whole = self._data.division.splits_steps and self._data.splitter.policy.begins_whole
+            batch_digest = self._data.samples.first_digest if is_whole else 0  # 0: not comparable.
+            result = FirstResult.of(optimizer, models, steps, batch_digest, self._first_loss)
             recipe = recipe._replace(first_results=(result,))
             if started_machines() is not None and not (steps or number):
-                batch = self._data.first_summary if is_whole else []
+                batch = self._data.samples.first_summary if is_whole else []
                 recipe = recipe._replace(inputs=HostInputs.of(batch))
             earlier = drive(read_recipe(number, identity.machine))
-            if not steps and self._data.splits_steps:
+            if not steps and self._data.division.splits_steps:
                 self._check_same_beginning(_why_other_beginning(recipe, earlier, number), optimizer)
             if steps or number:  # The script has resumed.
                 recipe = recipe.resuming(earlier)

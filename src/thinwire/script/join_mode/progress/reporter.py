@@ -58,7 +58,7 @@ class Reporter:
 
     Args:
         channel: the channel to this machine's launcher.
-        data: the loaders and plans of this process.
+        data: the objects that follow the script's data.
         counts: the sample counts of all machines.
 
     Attributes:
@@ -66,7 +66,7 @@ class Reporter:
     """
 
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
-        self.catch_up = CatchUpWatch(channel, lambda: data.is_nested)
+        self.catch_up = CatchUpWatch(channel, lambda: data.sweeps.is_nested)
         self._data = data
         self._counts = counts
         self._channel = channel
@@ -75,7 +75,7 @@ class Reporter:
         self._losses = LossSum()
         self._watch: ForwardWatch | None = None
         self._loss_watch = LossWatch() if data.machines > 1 else None
-        self._total_estimator = TotalStepsEstimator(data.batches_of_epoch)
+        self._total_estimator = TotalStepsEstimator(data.sweeps.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0
@@ -174,7 +174,7 @@ class Reporter:
         if not is_behind:
             last_fast_forwarded = step if was_fast_forwarded else step - 1
             self.catch_up.end(last_fast_forwarded, logs=self.tracker.reports)
-        elif not self._data.has_trainer:  # A trainer skips the steps, and their checkpoints.
+        elif self._data.activity.fit is None:  # A trainer skips the steps, and their checkpoints.
             self.catch_up.hold_output(logs=self.tracker.reports)
 
     def script_ends(self, is_behind: bool) -> None:

@@ -38,17 +38,20 @@ class BatchCutter:
         cut: how the loader is split.
         role: the loader's role.
         first: the first slot of the sweep, whose length counts the loader's batches.
+        knows_places: False if another machine may give the same batch another index.
 
     Attributes:
-        is_cutting: False while batches must stay whole, since the sweep may be an evaluation.
         withheld_batches: the indices that were cut off before the sweep was seen to train. If the
             sweep never trains, it yields them as extra batches, so an evaluation loses no sample.
         cut_batches: the number of cut batches that have arrived.
-        knows_places: False if another machine may give the same batch another index.
     """
 
-    def __init__(self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot) -> None:
+    def __init__(
+        self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot, knows_places: bool
+    ) -> None:
         self._splitter = splitter
+        self._choice = splitter.choice
+        self._step_sampler = splitter.step_sampler
         self._cut = cut
         self._role = role
         # A rank that reads for all ranks must give each of them a batch of the same size.
@@ -57,10 +60,11 @@ class BatchCutter:
         self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
         self._readers = local_ranks() if role.read_mode == "split" else 1
         self._may_train = torch.is_grad_enabled()
-        self.is_cutting = False
+        # False while batches must stay whole, since the sweep may be an evaluation.
+        self._is_cutting = False
         self.withheld_batches: deque[Any] = deque()
         self.cut_batches = 0
-        self.knows_places = True
+        self._knows_places = knows_places
         self._trains = False
         # Parts that are being loaded, and loaded parts that Accelerate still holds back.
         self._loading: deque[StepPart] = deque()
@@ -72,10 +76,14 @@ class BatchCutter:
         self._loading.extend([whole] * loading)
         self._arrived.extend([whole] * self._read_ahead)
 
+    def begin_cutting(self) -> None:
+        """Cuts all further batches, although the sweep has not been seen to train."""
+        self._is_cutting = True
+
     def confirm(self) -> None:
         """Marks the sweep as training."""
         self._trains = True
-        self.is_cutting = True
+        self._is_cutting = True
         self.withheld_batches.clear()
 
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
@@ -87,16 +95,16 @@ class BatchCutter:
     ) -> tuple[Callable[[int], list[int]] | None, list[int]]:
         """Returns `selection`, and the positions that it selects if the batch has its full size."""
         slot = Slot(self._first.epoch, index // self._per_slot, self._first.length)
-        place = (slot.epoch, slot.at) if self.knows_places else ()
-        if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
+        place = (slot.epoch, slot.at) if self._knows_places else ()
+        if not (self._is_cutting and samples and self._choice.applies(self._cut)):
             plan = None
-            if self.is_cutting and (whole_cut := self._splitter.one_machine) is not None:
-                _, plan = self._splitter.step_sampler.assign(whole_cut, slot)
+            if self._is_cutting and (whole_cut := self._choice.training.one_machine) is not None:
+                _, plan = self._step_sampler.assign(whole_cut, slot)
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
-        select, plan = self._splitter.step_sampler.assign(self._cut, slot)
+        select, plan = self._step_sampler.assign(self._cut, slot)
         if self._stays_whole(plan):
-            is_copy = self._splitter.step_sampler.machine != min(plan.active_machines)
+            is_copy = self._step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
         positions = select(samples)
@@ -105,16 +113,16 @@ class BatchCutter:
 
     def _stays_whole(self, plan: Plan) -> bool:
         """Returns whether the next batch stays uncut, so that its step can be compared or timed."""
-        if self._splitter.is_in_whole_first_step:
+        if self._choice.is_in_whole_first_step:
             return True
         whole_steps = self._splitter.whole_steps
         if whole_steps.has_ended:
             return False
-        step_sampler = self._splitter.step_sampler
+        step_sampler = self._step_sampler
         if (
             step_sampler.skims  # It fast-forwards through steps that the run has taken.
             or step_sampler.machine not in plan.active_machines
-            or self._splitter.needs_steady_rows
+            or self._choice.needs_steady_rows
         ):
             whole_steps.end()
         read_ahead = len(self._loading) + len(self._arrived)
@@ -138,10 +146,10 @@ class BatchCutter:
             self.cut_batches += 1
         shape = _batch_shape(batch, int(part.weight) // self._readers)
         arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
-        if self.is_cutting:
+        if self._is_cutting:
             self._arrived.append(arrived)
         elif self._may_train:
-            self._splitter.parts.append(arrived)  # A loss of this batch must still be probed.
+            self._splitter.record_guess(arrived)
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
         return 0 if part.is_copy else int(part.weight)

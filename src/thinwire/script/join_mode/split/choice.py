@@ -1,86 +1,317 @@
-"""Decides whether the machines of a new run split their steps, and logs the run's choices.
+"""Chooses the way in which a training's steps are split; see ways.py for the ways.
 
-With *split* steps, all machines read the same batches, and each computes a part of every step. A
-*cut* says what they divide. In an *elastic* run, machines may come and go.
+    micro-batches, if a library accumulates enough of them
+    else the samples in the loader, unless the script could tell a part from a whole batch
+    else the calls of the model, if their parts add up
+    else one machine trains
+
+A loader's sweep asks `cut_for` what could be divided, and calls `sweep_begins`. The first step is
+whole: `check_loss` examines its losses, and `first_step_ends` settles the choice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Hashable
 
-from thinwire.base.log import LOG
-from thinwire.base.warning import log_warning
+from torch import Tensor
+
 from thinwire.coordination.plans.cut import Cut
-from thinwire.script.join_mode.split.cuts import NO_LOADER
-from thinwire.script.join_mode.watch.advice import option_for_shards
-from thinwire.script.join_mode.watch.roles import is_first_rank
-
-TOO_SLOW = (
-    "according to --speed, the fastest machine finishes a whole step before another finishes its "
-    "part"
+from thinwire.coordination.plans.step_sampler import StepSampler
+from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
+from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
+from thinwire.script.join_mode.split.counts import line_that_skips_short_batches
+from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
+from thinwire.script.join_mode.split.cuts import (
+    MIN_SAMPLES,
+    NO_LOADER,
+    Recipe,
+    choose_cut,
+    for_one_machine,
 )
+from thinwire.script.join_mode.split.log import SplitLog
+from thinwire.script.join_mode.split.modules import Modules, inspect_modules
+from thinwire.script.join_mode.split.other_parts import OtherParts
+from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
+from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.split.ways import LoaderSplit, Split, WindowSplit
+from thinwire.script.join_mode.watch.activity import Activity
+from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
+
+MAX_PROBED_LOSSES = 8
+"""Limits how many kinds of loss are probed, since a script may build a new graph in every step."""
+NO_SPLIT = Split()
 
 
-def why_not_split(local_cut: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
-    """Returns why machines with these `MachineShape`s cannot split their steps; "" if they can."""
-    # A shape is (ranks, batch size, accumulation, word). The word describes the machine's cut.
-    for machine, (*_, word) in enumerate(shapes):
-        if not word:
-            return f"machine {machine} has begun this run without --batch split"
-    if local_cut.reason:
-        return local_cut.reason
-    for machine, shape in enumerate(shapes):
-        if shape[:3] != shapes[0][:3]:
-            first_text, other_text = (" x ".join(map(str, s[:3])) for s in (shapes[0], shape))
-            return (
-                f"ranks x batch size x accumulation is {first_text} on machine 0, and "
-                f"{other_text} on machine {machine}"
-            )
-    for machine, (*_, word) in enumerate(shapes):
-        if word != local_cut.word:
-            return f"machine {machine} has begun this run with a different accumulation or model"
-    return ""
+class _Training:
+    """What is known about the current training. A script may run several, one after the other.
+
+    Attributes:
+        in_loader: the split in the loader, which learns the divisors of the training's loss.
+        modules: the properties of the script's modules; None until they are needed.
+        probed_kinds: the operations of each kind of loss that has been probed.
+        keeps_batches: whether loaders yield whole batches, although they could be cut.
+        one_machine: the cut of a run that leaves its steps to one machine; otherwise None.
+    """
+
+    def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
+        self.in_loader = LoaderSplit(activity, other_parts)
+        self.modules: Modules | None = None
+        self.probed_kinds: set[tuple[str, ...]] = set()
+        self.keeps_batches = False
+        self.one_machine: Cut | None = None
 
 
-def log_fallback(reason: str, machines: int) -> None:
-    """Logs that steps are not split, although the command has asked for it."""
-    if is_first_rank():
-        log_warning(
-            "whole-steps",
-            "steps are not split, since %s. Each machine takes whole steps on its own data, as "
-            "with --batch keep. A script with a fixed number of steps then ends no sooner, unless "
-            "you divide its %s by %d",
-            reason, "batch size" if reason == NO_LOADER else "steps", machines,
-        )  # fmt: skip
-
-
-def log_one_machine(reason: str, may_accept: bool = False) -> None:
-    """Logs that a run cannot split its steps, and how to use two machines anyway.
+class SplitChoice:
+    """Decides how one process splits its steps, and logs that.
 
     Args:
-        reason: why the steps are not split.
-        may_accept: whether the user can accept that the script sees only parts of its batches.
+        policy: the rules of the run.
+        step_sampler: is told the cut that applies.
+        activity: tells when the script may have created another model.
+        other_parts: queries the machines that compute the other parts.
+        windows: the split by micro-batches.
+        at_model: the split at the model, which checks the calls of the first step.
+
+    Attributes:
+        loops: finds the loop that reads a loader.
+        log: logs the choice.
+        training: what is known about the current training.
     """
-    remedy = (
-        f"To train on several, start a new run with {option_for_shards()}: that shards the data, "
-        "and gives a different model"
-    )
-    if may_accept:
-        remedy = "If that line may cover only one machine's samples, pass --batch split"
-    if is_first_rank():
-        log_warning(
-            "whole-steps",
-            "this script's steps cannot be split, since %s. So one machine trains, and any other "
-            "stands by. %s. Or divide the work yourself, with thinwire.connect",
-            reason, remedy,
-        )  # fmt: skip
 
+    def __init__(
+        self,
+        policy: SplitPolicy,
+        step_sampler: StepSampler,
+        activity: Activity,
+        other_parts: OtherParts,
+        windows: WindowSplit,
+        at_model: ModelSplit,
+    ) -> None:
+        self.loops = Loops()
+        self.log = SplitLog()
+        self.training = _Training(activity, other_parts)
+        self._policy = policy
+        self._step_sampler = step_sampler
+        self._activity = activity
+        self._other_parts = other_parts
+        self._windows = windows
+        self._at_model = at_model
+        # How each loop, by its call stack, can tell a part from a batch; and how the newest can.
+        self._why_loops_look: dict[Hashable, str] = {}
+        self._why_looks = ""
 
-def log_no_loader() -> None:
-    """Logs how an elastic run with local steps trains a script that draws its batches itself."""
-    if is_first_rank():
-        LOG.info(
-            "the script trains without a DataLoader, so each machine takes whole steps on batches "
-            "of its own. To end sooner than on one machine, divide the script's batch size or its "
-            "steps by the number of machines"
+    def training_begins(self) -> None:
+        """Forgets the previous training."""
+        self.training = _Training(self._activity, self._other_parts)
+
+    # The present choice.
+
+    @property
+    def split(self) -> Split:
+        """The way in which the current step is split."""
+        training = self.training
+        cut = self._step_sampler.cut
+        if self._at_model.why_needed:
+            return self._at_model if training.one_machine is None else NO_SPLIT
+        if cut.unit == "micro-batch":
+            return self._windows
+        cuts_samples = cut.unit == "sample" and not (training.keeps_batches or cut.reason)
+        return training.in_loader if cuts_samples else NO_SPLIT
+
+    @property
+    def splits_at_model(self) -> bool:
+        """Whether the script gets whole batches, and only its model's calls are divided."""
+        return bool(self._at_model.why_needed) and self.training.one_machine is None
+
+    def applies(self, cut: Cut) -> bool:
+        """Returns False if the cut divides nothing, or the script needs whole batches after all."""
+        if cut.unit == "sample":
+            return not (self.training.keeps_batches or cut.reason or self._at_model.why_needed)
+        return cut.unit == "micro-batch"
+
+    @property
+    def is_in_whole_first_step(self) -> bool:
+        """Whether this process has yet to take its first step, and computes all of that step."""
+        return self._policy.begins_whole and not self._activity.counts.steps
+
+    @property
+    def cuts_batch_norm(self) -> bool:
+        """Whether a BatchNorm layer sees only a part of each batch."""
+        training = self.training
+        has_batch_norm = training.modules is not None and training.modules.has_batch_norm
+        return has_batch_norm and self.split in (training.in_loader, self._at_model)
+
+    @property
+    def needs_steady_rows(self) -> bool:
+        """Whether the model may carry a hidden state, which an uncut batch would not fit."""
+        training = self.training
+        training.modules = training.modules or inspect_modules(made_after=self)
+        return training.modules.is_recurrent
+
+    # Before a loader's first batch.
+
+    def cut_for(self, role: LoaderRole | None, is_final: bool = False) -> Cut:
+        """Returns how a loader's steps can be split.
+
+        Args:
+            role: the loader's role; None if the script has no loader.
+            is_final: False if the script may still give this loader to Accelerate.
+        """
+        policy = self._policy
+        if role is None:
+            model_cut = self._at_model.checks.cut if policy.can_split_at_model else None
+            cut = model_cut or Cut("batch", reason=NO_LOADER)
+        else:
+            cut = self._best_cut(role, is_final, policy.machines)
+            if cut.reason and policy.fewest_machines < policy.machines:
+                cut = self._best_cut(role, is_final, policy.fewest_machines)
+        return for_one_machine(cut.reason) if cut.reason and not policy.may_shard else cut
+
+    def _best_cut(self, role: LoaderRole, is_final: bool, machines: int) -> Cut:
+        """Returns the cut that suits a loader, its training loop and the model; see `cut_for`."""
+        loop = self.loops.of(role, is_final)
+        multiple = local_ranks() if role.read_mode == "split" else 1
+        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * machines:
+            multiple *= 2  # timm's Mixup rejects a batch of odd size.
+        recipe = Recipe(
+            batch=role.batch_size or role.seen_batch_size,
+            has_lists=role.has_lists,
+            why_no_window=loop.why_no_window,
+            window=loop.window,
+            has_groups=role.group_size > 1 or role.repeats > 1,
+            multiple=multiple,
+            prefers_batch=loop.prefers_batch,
         )
+        cut = choose_cut(recipe, machines)
+        if cut.unit != "sample":
+            return cut
+        # The search is slow, so it is repeated only when the model may have changed.
+        modules = self.training.modules
+        if modules is None or self._activity.has_new_optimizer:
+            modules = self.training.modules = inspect_modules(made_after=self)
+        coupled_by = loop.coupled_by or modules.coupled_by
+        if coupled_by and self._policy.can_split_at_model:
+            self._at_model.need(f"{coupled_by} compares the samples of a batch with each other")
+            coupled_by = ""
+        recipe = recipe._replace(coupled_by=coupled_by, has_batch_norm=modules.has_batch_norm)
+        return choose_cut(recipe, machines)
+
+    def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
+        """Chooses the split at the model, if the loop with this call stack looks at its batch."""
+        cuts_samples = cut.unit == "sample"
+        self._at_model.expect_calls(are_checked=cuts_samples)
+        if cut.reason or self._at_model.why_needed:
+            return
+        if role.declared:
+            self._why_looks = self.loops.of(role, is_final=True).why_looks if cuts_samples else ""
+        else:
+            if stack not in self._why_loops_look:
+                self._why_loops_look[stack] = why_loop_looks(has_whole_batches=not cuts_samples)
+            self._why_looks = self._why_loops_look[stack]
+        if self._why_looks and cuts_samples and self._policy.can_split_at_model:
+            self._at_model.need(self._why_looks)
+
+    def announce(self, cut: Cut) -> None:
+        """Logs once how a loader is split, after it has been seen to feed training."""
+        at_model = self._at_model
+        if cut.unit == "batch":
+            self.log.whole_steps(cut.reason)
+        elif cut.reason:
+            self._leave_to_one_machine(cut.reason)
+        elif at_model.why_needed:
+            if cut is at_model.checks.cut:
+                self.log.split_at_model(cut, at_model.why_needed)
+        elif self.applies(cut):
+            if self._why_looks:
+                self._cannot_split_at_model(self._why_looks, "a machine has several ranks")
+            if self.applies(cut):
+                self.log.split(cut)
+
+    # The first step.
+
+    def check_loss(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
+        """Looks for a reason not to cut batches in the loader, once for each kind of loss."""
+        training = self.training
+        if training.in_loader.divisors.ignores_parts:
+            self.keep_batches(
+                "the loss does not shrink with the batch, so it must use data from outside the "
+                "batch"
+            )
+        kind = graph.kind
+        if kind in training.probed_kinds or len(training.probed_kinds) >= MAX_PROBED_LOSSES:
+            return
+        is_first = not training.probed_kinds
+        training.probed_kinds.add(kind)
+        items = self._step_sampler.cut.items
+        may_probe = not (training.modules and training.modules.has_backward_hooks)
+        reason = ""
+        if couples_samples(loss, shape, may_probe):
+            reason = "the loss compares the samples of a batch with each other"
+        elif is_first and (line := line_that_skips_short_batches(shape.samples)):
+            reason = f"line {line} of the script leaves out a batch that has fewer samples"
+        if reason and self._policy.can_split_at_model and self.is_in_whole_first_step:
+            self._at_model.need(reason)
+        elif reason and is_first and not self._policy.may_shard:
+            self._leave_to_one_machine(reason)
+        elif reason:
+            self.keep_batches(reason)
+        elif items < MIN_SAMPLES * self._policy.fewest_machines:
+            self.keep_batches(f"a batch of {items} would leave a machine with a single sample")
+
+    def first_step_ends(self) -> None:
+        """Settles where an optimizer's steps are split, once its first step has been seen."""
+        at_model = self._at_model
+        refusal = at_model.checks.refusal
+        model_cut = at_model.checks.cut
+        # A recurrent model may keep a state for each row, which stays on one machine.
+        cuts_samples = self.split is self.training.in_loader
+        if cuts_samples and refusal and refusal.couples_rows and not self.needs_steady_rows:
+            at_model.need(refusal.reason)
+        reason = at_model.why_needed
+        at_model.first_step_ends(self._policy.can_split_at_model and model_cut is not None)
+        if not reason:
+            return
+        if at_model.why_needed and model_cut is not None:
+            self._step_sampler.use_cut(model_cut)
+            self.announce(model_cut)
+        elif reason == NO_LOADER:
+            if refusal is not None:
+                self.log.unsplit_calls(refusal.reason)
+            self._step_sampler.use_cut(self.cut_for(None))
+        elif refusal is None or refusal.reason == reason:
+            self._cannot_split_at_model(reason, "it calls no model whose rows could be split")
+        else:
+            self._cannot_split_at_model(reason, refusal.reason)
+
+    # No split.
+
+    def _cannot_split_at_model(self, why_needed: str, why_not: str) -> None:
+        """Lets one machine train, unless a loop only looks at its batch and may see parts."""
+        refusal = self._at_model.checks.refusal
+        only_looks = why_needed == self._why_looks and not (refusal and refusal.couples_rows)
+        if only_looks and not self._policy.must_be_exact:
+            self.log.sees_parts(why_needed)
+            return
+        is_explained = (refusal and refusal.reason == why_needed) or not self._policy.is_synchronous
+        reason = why_needed if is_explained else f"{why_needed}, and {why_not}"
+        self._leave_to_one_machine(reason, may_accept=only_looks)
+
+    def _leave_to_one_machine(self, reason: str, may_accept: bool = False) -> None:
+        """Lets one machine take whole steps, since the run must not shard its data instead."""
+        training = self.training
+        if training.one_machine is None:
+            training.one_machine = for_one_machine(reason)
+            self.log.one_machine(reason, may_accept)
+        self._step_sampler.use_cut(training.one_machine)
+        training.keeps_batches = True
+
+    def keep_batches(self, reason: str) -> None:
+        """Stops cutting batches, so that each machine computes whole steps."""
+        self.training.keeps_batches = True
+        self.log.whole_steps(reason)
+
+    def trains_alone(self) -> None:
+        """Stops cutting batches, since no other machine could compute the remaining samples."""
+        self.training.keeps_batches = True
+        self.log.whole_steps_are_explained()

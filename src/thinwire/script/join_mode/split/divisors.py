@@ -102,7 +102,7 @@ class _History:
 
 
 class LossDivisors:
-    """Weights the backward passes of one training. `StepSplitter` calls `weigh` before each.
+    """Weights the backward passes of one training. `LoaderSplit` calls `weigh` before each.
 
     Args:
         other_parts: queries the machines that compute the other parts.
@@ -112,8 +112,6 @@ class LossDivisors:
         shares: exchanges divisors with the other machines.
         why_inexact: why no single weight reproduces a single machine's step; "" if a weight does.
         ignores_parts: whether the loss's tensors have kept their shapes although batches are cut.
-        has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
-            is then its sample count, and each rank corrects for its own divisors.
     """
 
     def __init__(
@@ -122,7 +120,6 @@ class LossDivisors:
         self._other_parts = other_parts or OtherParts()
         self.shares = DivisorShares(self._other_parts)
         self._names = names or TermNames()
-        self.has_ranks = False
         self.why_inexact = ""
         self.ignores_parts = False
         # Keyed by a term's index and operation, and by the number's position among its factors.
@@ -139,7 +136,13 @@ class LossDivisors:
         self._previous_divisors: list[float] = []
 
     def weigh(
-        self, graph: LossGraph, samples: int, whole: int, is_first: bool, counts: bool = True
+        self,
+        graph: LossGraph,
+        samples: int,
+        whole: int,
+        is_first: bool,
+        counts: bool = True,
+        has_ranks: bool = False,
     ) -> Weighing:
         """Prepares a backward pass, and returns how it is weighted.
 
@@ -149,6 +152,8 @@ class LossDivisors:
             whole: the number of samples in the whole batch.
             is_first: whether this is the first pass of its step.
             counts: False if other machines train on these samples.
+            has_ranks: whether DDP averages the gradients with those of other ranks. A machine's
+                weight is then its sample count, and each rank corrects for its own divisors.
         """
         self.shares.pass_begins(is_first)
         terms = graph.of_samples
@@ -162,7 +167,7 @@ class LossDivisors:
             self._has_mask |= any(count != 1 and count % samples for count in counts_of_terms)
             self._check(counts_of_terms, samples, is_first)
             self._check_shapes([shape_before_mask(term) for term in terms], samples)
-        by_divisor = bool(self._has_one_divisor) and not self.has_ranks
+        by_divisor = bool(self._has_one_divisor) and not has_ranks
         divisor = divisors[0] if by_divisor else samples
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
         fraction = samples / whole if counts else 0.0

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 from thinwire.base.host import Bytes
-from thinwire.base.system import REAL
 
-T = TypeVar("T")
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
 SwapBytes = Callable[[bytes], Mapping[int, Bytes]]
 WayOfLosses = Literal["none", "in frames", "by notes"]
@@ -30,16 +28,14 @@ class OtherParts:
             other machines.
         is_open: whether the current kind of steps allows queries.
         losses: how the script gets the whole step's loss after a backward pass.
-        on_wait: callbacks that receive the duration of each query, in seconds.
     """
 
     def __init__(self) -> None:
         self.group: tuple[object, ...] = ()
         self.is_open = False
         self.losses: WayOfLosses = "none"
-        self.on_wait: list[Callable[[float], None]] = []
         self._swap: SwapNotes = lambda topic, numbers: []
-        self._swap_bytes: SwapBytes = lambda note: {}
+        self._swap_bytes: SwapBytes | None = None
 
     @property
     def shares_losses(self) -> bool:
@@ -47,28 +43,22 @@ class OtherParts:
         return bool(self.group) and self.losses != "none"
 
     def follow(
-        self, group: tuple[object, ...], swap: SwapNotes, losses: WayOfLosses = "in frames"
+        self,
+        group: tuple[object, ...],
+        swap: SwapNotes,
+        losses: WayOfLosses = "in frames",
+        swap_bytes: SwapBytes | None = None,
     ) -> None:
-        """Sets the machines of the next step, and the function that exchanges notes with them."""
+        """Sets the machines of the next step, and the functions that exchange notes with them."""
         self.group = group
         self.is_open = True
         self.losses = losses
         self._swap = swap
-
-    def carry_bytes(self, swap: SwapBytes) -> None:
-        """Sets the function that exchanges notes of any content, by their machines."""
-        self._swap_bytes = swap
+        self._swap_bytes = swap_bytes
 
     def swap(self, note: bytes) -> Mapping[int, Bytes]:
         """Sends a note of any content. Returns that of each machine which has sent one."""
-        return self._timed(self._swap_bytes, note) if self.group else {}
-
-    def _timed(self, swap: Callable[..., T], *arguments: object) -> T:
-        start_time = REAL.monotonic()
-        result = swap(*arguments)
-        for call in self.on_wait:
-            call(REAL.monotonic() - start_time)
-        return result
+        return self._swap_bytes(note) if self.group and self._swap_bytes else {}
 
     def close(self) -> None:
         """Disables queries."""
@@ -86,7 +76,7 @@ class OtherParts:
         """
         if not self.group:
             return []
-        rows = self._timed(self._swap, topic, [fraction, *numbers])
+        rows = self._swap(topic, [fraction, *numbers])
         # Each row starts with its machine's fraction.
         # A machine that has read whole batches ahead has computed the other parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]

@@ -1,14 +1,16 @@
-"""The part of a step that one machine computes, and its weight in the mean over machines."""
+"""The part of a step that one machine computes, and the batches in which a script gets it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from torch import Tensor
 
 from thinwire.coordination.plans.plan import Plan
 from thinwire.script.join_mode.split.coupling import BatchShape
+
+Place = tuple[int, ...]
+"""The epoch and the index of a batch, which identify it on all machines; empty if unknown."""
 
 
 class StepPart(NamedTuple):
@@ -20,7 +22,7 @@ class StepPart(NamedTuple):
         plan: the plan that assigned this part; None if no plan did.
         shape: the shape of this rank's part of a batch; None for micro-batches.
         passes: the number of micro-batches in this part.
-        place: the epoch and the index of the part's batch, or of its last batch; empty if unknown.
+        place: the place of the part's batch, or of its last batch.
         is_copy: whether the batch stays whole for timing, and another machine counts its samples.
     """
 
@@ -29,21 +31,20 @@ class StepPart(NamedTuple):
     plan: Plan | None = None
     shape: BatchShape | None = None
     passes: int = 1
-    place: tuple[int, ...] = ()
+    place: Place = ()
     is_copy: bool = False
 
 
-def weight_in_mean(
-    weight: float | Tensor, parts: Sequence[StepPart], active_machines: int
-) -> float | Tensor:
-    """Returns a step's weight, which is divided among the machines if each computes all of it.
+class OpenBatch:
+    """A batch that the script has received, and is not done with.
 
-    Residuals (what compression has left out) are scaled like these weights. If the weights of N
-    machines added up to N steps, the next split step would get N times the rounding error.
-
-    Example:
-        >>> weight_in_mean(6, [StepPart(1 / 8)], 8), weight_in_mean(48, [StepPart()], 8)
-        (6, 6.0)
+    Attributes:
+        place: the batch's place.
+        passes: the number of backward passes that have begun on it; 0 if its place is unknown.
+        has_trained: whether such a pass has ended.
     """
-    is_copied = active_machines > 1 and all(part.fraction == 1 for part in parts)
-    return weight / active_machines if is_copied else weight
+
+    def __init__(self, place: Place = ()) -> None:
+        self.place = place
+        self.passes = 0
+        self.has_trained = False

@@ -15,12 +15,13 @@ class WholeSteps:
     After `first_step_ends`, `takes_whole` is asked once for each batch that is about to be loaded.
 
     Attributes:
-        seconds: the duration of a whole step, as measured under an earlier kind of steps; 0 if it
-            has not been measured.
+        seconds: the duration of a whole step before the present rounds; 0 if it is unknown.
+        steps_alone: the steps that the training has taken alone before those rounds.
     """
 
     def __init__(self) -> None:
         self.seconds = 0.0
+        self.steps_alone = 0
         self._parameters = 0
         self._batches_of_step = 0
         self._has_whole_start = False
@@ -29,6 +30,7 @@ class WholeSteps:
 
     def first_step_ends(self, parameters: int, batches: int, was_whole: bool) -> bool:
         """Records a training's first (warm-up) step; returns whether to measure step times anew."""
+        self.steps_alone = 0
         if parameters == self._parameters:  # A script may make a new optimizer for each epoch.
             return False
         self.seconds = 0.0
@@ -37,6 +39,14 @@ class WholeSteps:
         self._has_whole_start = was_whole
         self._left = {}
         return True
+
+    def record_seconds(self, seconds: float) -> None:
+        """Keeps the duration of a whole step for later rounds of local steps, unless it is 0."""
+        self.seconds = seconds or self.seconds
+
+    def record_steps_alone(self, steps: int) -> None:
+        """Records that rounds begin after so many steps alone."""
+        self.steps_alone = steps
 
     @property
     def has_ended(self) -> bool:

@@ -1,4 +1,4 @@
-"""The two kinds of steps, behind one interface.
+"""The two kinds of steps, behind one interface. A run chooses one at its first step.
 
 kind.py         the interface
 run_kind.py     finds out which kind a run takes

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.timer import StepTimer
 from thinwire.coordination.state.phases import Phase, announce_phase
 from thinwire.coordination.store.calls import Offline
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
@@ -32,8 +33,9 @@ from thinwire.local_steps.worker.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.in_step import Peers
-from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.data.records import OpenSweep
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker, store_key
+from thinwire.script.join_mode.optimizers.plain_steps import PlainSteps
 from thinwire.script.join_mode.optimizers.registry import (
     OptimizerRegistry,
     param_indices,
@@ -54,7 +56,7 @@ from thinwire.script.join_mode.process.store import (
 )
 from thinwire.script.join_mode.requested import why_command_is_local
 from thinwire.script.join_mode.stepping.kind import Stepping
-from thinwire.script.join_mode.synchronous.support import log_local_steps
+from thinwire.script.join_mode.stepping.questions import RankQuestions
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
@@ -65,6 +67,10 @@ from thinwire.script.wrapped import ignored_by
 from thinwire.trainers.follow import Skipper, StepSkipper
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
+TAKES_LOCAL_STEPS = (
+    "the machines take local steps, since %s. They exchange updates every few steps, so the model "
+    "will differ from one machine's"
+)
 CHECKPOINT_OF_DDP_MODE = (
     "the optimizer has loaded a checkpoint that was saved without --join. The optimizer state is "
     "kept, and the weights are kept only if this is a new run. The checkpoint's round number, its "
@@ -79,9 +85,10 @@ class LocalStepping(Stepping):
         optimizer_registry: the optimizers of this process.
         wrappers: tracks the script's DDP wrappers.
         train_mode: detects the end of an evaluation.
+        why_local: why the run takes local steps, for the log; "" if it shards its data.
 
     Attributes:
-        why_local: why the run takes local steps, for the log; "" if it shards its data.
+        why_local: see above.
     """
 
     def __init__(
@@ -89,6 +96,7 @@ class LocalStepping(Stepping):
         optimizer_registry: OptimizerRegistry,
         wrappers: DDPTracker,
         train_mode: TrainModeWatch,
+        why_local: str = "",
     ) -> None:
         self._optimizer_registry = optimizer_registry
         self._data = optimizer_registry.data
@@ -97,10 +105,11 @@ class LocalStepping(Stepping):
         self._reporter = optimizer_registry.reporter
         self._wrappers = wrappers
         self._train_mode = train_mode
-        self.why_local = ""
+        self.why_local = why_local
         self._has_logged_local = False
+        self._questions = RankQuestions(optimizer_registry, self)
 
-    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
+    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> None:
         has_others = self._optimizer_registry.arrive(optimizer, number, models)
         if has_others or isinstance(optimizer, BackwardSteps):
             self._attach_newest(optimizer, number, models)
@@ -108,7 +117,30 @@ class LocalStepping(Stepping):
             self._activity.models.update(map(unwrapped_module, models))
             trained = param_indices(training_in(optimizer), params_of(optimizer))
             self._optimizer_registry.defer(optimizer, number, trained)
-        return True
+
+    def part_begins(self) -> None:
+        # A query adds a round trip to the step, so only a script that needs one makes it.
+        trains = self._reporter is not None and (self._follower.rounds or self._follower.deferred)
+        if trains and self._data.splitter.decision:
+            self._questions.part_begins()
+        else:
+            self._data.splitter.other_parts.close()
+
+    def _timers(self) -> list[StepTimer]:
+        timers = (_keeper(rounds).step_counter.timer for rounds in self._follower.rounds)
+        return [timer for timer in timers if timer is not None]
+
+    def mark_micro_batch(self) -> None:
+        for timer in self._timers():
+            timer.mark_micro_batch()
+
+    def leave_out(self, seconds: float) -> None:
+        for timer in self._timers():
+            timer.leave_out(seconds)
+
+    def epoch_ends(self, sweep: OpenSweep) -> None:
+        for rounds in tuple(self._follower.rounds):
+            _keeper(rounds).step_counter.epoch_ends(sweep)
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
         if not (rounds := self._follower.rounds):
@@ -116,7 +148,7 @@ class LocalStepping(Stepping):
         is_same = isinstance(last, StepSkipper) and last.rounds is rounds[-1]
         return last if is_same else StepSkipper(rounds[-1], 0, resumed=False, anew=False)
 
-    def take_over(self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]) -> None:
+    def take_over(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
         """Starts rounds for an optimizer that has so far stepped alone."""
         plain.remove_hooks()
         number = plain.phase.optimizer
@@ -193,7 +225,7 @@ class LocalStepping(Stepping):
         """
         follower = self._follower
         # This call waits for all machines. Otherwise a quick machine would train alone.
-        shapes = self._data.shapes()
+        shapes = self._data.division.shapes()
         protocol = self._new_protocol(phase, may_pause and _can_pause(optimizer))
         rank, size = own_ranks()
         planned_ranks = shapes[protocol.rank].ranks
@@ -224,7 +256,7 @@ class LocalStepping(Stepping):
         if rank == 0:
             if self.why_local and not self._has_logged_local:
                 self._has_logged_local = True
-                log_local_steps(self.why_local)
+                LOG.info(TAKES_LOCAL_STEPS, self.why_local)
             self._optimizer_registry.training_begins(script_steps)
             board = follower.saves.board
             if board is not None and phase.optimizer not in self._optimizer_registry.numbers:
@@ -263,7 +295,7 @@ class LocalStepping(Stepping):
         return rounds
 
     def _new_protocol(self, phase: Phase, may_pause: bool) -> JoinProtocol:
-        protocol = protocol_for(phase, self._data.plans)
+        protocol = protocol_for(phase, self._data.division.plans)
         protocol.may_pause = may_pause and self._reporter is not None
         protocol.may_drop = self._may_drop_machines
         return protocol
@@ -277,7 +309,8 @@ class LocalStepping(Stepping):
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._optimizer_registry.stepped()
         self._activity.models.update(map(unwrapped_module, rounds.models))
-        self._activity.has_rollouts |= self._follower.evaluation.rollouts.have_trained
+        if self._follower.evaluation.rollouts.have_trained:
+            self._activity.on_rollouts()
         self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
         if self._reporter is not None:
             keeper = _keeper(rounds)

@@ -11,19 +11,20 @@ short lists of numbers, through the run's store.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 
 from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.warning import warn_once
-from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.membership.waits import OFFLINE_AFTER
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.coordination.store.driver import Driver
+from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
+from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
 from thinwire.transport.listener.messages import Follow
@@ -41,42 +42,28 @@ LOSS_NOT_RECEIVED = (
 
 
 class RankQuestions:
-    """Enables and disables the splitter's queries, unless a single-rank `SyncSession` does so.
+    """Lets the splitter's queries go through the run's store.
 
     Args:
-        optimizer_registry: the optimizers of this process.
-        channel: the channel to the launcher.
-        script_steps: returns the step count of the newest optimizer.
+        registry: the optimizers of this process.
+        stepping: is told how long each query has taken.
     """
 
-    def __init__(
-        self,
-        optimizer_registry: OptimizerRegistry,
-        channel: Channel,
-        script_steps: Callable[[], int],
-    ) -> None:
-        self._optimizer_registry = optimizer_registry
-        self._data = optimizer_registry.data
-        self._channel = channel
-        self._script_steps = script_steps
+    def __init__(self, registry: OptimizerRegistry, stepping: Stepping) -> None:
+        self._registry = registry
+        self._stepping = stepping
+        self._data = registry.data
         self._active_machines: list[int] = []
-        self._notes = Notes(optimizer_registry.data.machine)
-        self._part_start_times = deque([REAL.monotonic()], maxlen=2)
+        self._notes = Notes(registry.data.machine)
+        began_at = registry.data.splitter.training.began_at
+        self._part_start_times = deque([began_at or REAL.monotonic()], maxlen=2)
         self._has_logged = False
 
     def part_begins(self) -> None:
-        """Runs before the script gets its part of a step."""
+        """Runs before the script gets a part for which it may query the other machines."""
         self._part_start_times.append(REAL.monotonic())
-        follower = self._optimizer_registry.follower
         splitter = self._data.splitter
-        is_synchronous = bool(follower.synchronous)
-        # A single rank's `SyncSession` exchanges the notes itself.
-        if is_synchronous and self._ranks == 1:
-            return
-        if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
-            splitter.other_parts.close()
-            return
-        plan = self._data.step_sampler.valid_plan(splitter.parts[-1].plan)
+        plan = self._data.step_sampler.valid_plan(splitter.part.plan)
         has_others = len(plan.members) > 1 and not self._data.step_sampler.skims
         self._active_machines = plan.active_machines
         group = (*plan.active_machines, plan.members) if has_others else ()
@@ -86,13 +73,10 @@ class RankQuestions:
             LOG.info(DECIDES_BY_LOSS, splitter.decision)
 
     @cached_property
-    def _ranks(self) -> int:
-        """The number of ranks on this machine, which is final once an optimizer has stepped."""
-        return own_ranks()[1]
-
-    @cached_property
     def _folder(self) -> NoteFolder:
-        return NoteFolder(own_identity(), own_ranks()[0], self._channel.view)
+        channel = launcher_channel()
+        assert channel is not None
+        return NoteFolder(own_identity(), own_ranks()[0], channel.view)
 
     @cached_property
     def _driver(self) -> Driver:
@@ -104,15 +88,17 @@ class RankQuestions:
 
     def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         """Sends this rank's numbers on a topic, waits for the other parts, and returns the rows."""
-        step = Turn(max(self._optimizer_registry.numbers, default=0), self._script_steps())
+        step = Turn(max(self._registry.numbers, default=0), self._registry.script_steps())
+        start_time = REAL.monotonic()
         # A slower machine also evaluates and saves for longer.
-        timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._part_start_times[0])
+        timeout = MIN_TIMEOUT + 2 * (start_time - self._part_start_times[0])
 
         def carrier(note: bytes) -> dict[int, bytes]:
             gathering = self._folder.all_gather(step, self._active_machines, note, timeout)
             return self._driver.drive(unless_stopped(gathering)) or {}
 
         rows = self._notes.swap(step, topic, numbers, carrier)
+        self._stepping.leave_out(REAL.monotonic() - start_time)
         if self._folder.missed and own_ranks()[0] == 0:
             warn_once("machines-differ", LOSS_NOT_RECEIVED % min(self._folder.missed))
         return rows

@@ -6,15 +6,58 @@ the store before it trains. Later machines follow that, and later starts find th
 
 from __future__ import annotations
 
+from functools import partial
+from typing import NamedTuple
+
 from torch.optim import Optimizer
 
 from thinwire.coordination.membership.peers import partners
 from thinwire.errors import ConfigError
-from thinwire.script.join_mode.optimizers.registry import make_arrival
-from thinwire.script.join_mode.process.store import training_driver
-from thinwire.script.join_mode.requested import why_command_is_local
+from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry, make_arrival
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.script.join_mode.process.store import of_first_rank, training_driver
+from thinwire.script.join_mode.requested import has_listener, why_command_is_local
+from thinwire.script.join_mode.synchronous.support import refuse_if_asked
 from thinwire.sync.membership.meeting import HAS_ROUNDS, declare_local, read_why_local
 from thinwire.sync.state.states import stored_states
+
+NO_LISTENER = "a bucket or a folder needs several requests for each exchange"
+
+
+class RunKind(NamedTuple):
+    """Whether a run takes local steps, and why. There is no reason if it shards its data."""
+
+    is_local: bool
+    reason: str = ""
+
+
+def find_kind(
+    registry: OptimizerRegistry, optimizer: Optimizer, number: int, why_unsupported: str
+) -> RunKind:
+    """Returns the run's kind of steps. All ranks must call it together.
+
+    Args:
+        registry: the optimizers of this process.
+        optimizer: the first optimizer that steps.
+        number: the optimizer's number in the script.
+        why_unsupported: why the optimizer cannot take synchronous steps; "" if it can.
+    """
+    data = registry.data
+    if not data.is_elastic:  # The machines agree on a plan, which may shard the data.
+        data.training_begins()
+        if not data.division.splits_steps:
+            return RunKind(is_local=True)
+    if not has_listener():
+        reason = NO_LISTENER
+    elif registry.reporter is None:
+        reason = why_command_is_local()
+    elif data.splitter.policy.is_trial and why_unsupported:  # A plan times any steps that it can.
+        reason = why_unsupported
+    else:
+        reason = of_first_rank(partial(why_run_is_local, optimizer, number), *own_ranks())
+    if reason:
+        refuse_if_asked(reason)
+    return RunKind(bool(reason), reason)
 
 
 def why_run_is_local(optimizer: Optimizer, number: int) -> str:

@@ -67,8 +67,15 @@ class FirstStep:
         self._has_cleared_gradients = False
         self._has_moved_weights = False
 
-    def pass_begins(self, optimizer: Optimizer, batch: int) -> None:
-        """Runs before a backward pass; `batch` counts the batches that the script has fetched."""
+    def pass_begins(self, optimizer: Optimizer, batch: int, is_in_window: bool) -> None:
+        """Runs before a backward pass.
+
+        Args:
+            optimizer: the optimizer that has yet to step.
+            batch: the number of batches that the script has fetched.
+            is_in_window: whether a library runs the pass, for one of a step's micro-batches.
+        """
+        self.has_unweighted_pass = not is_in_window
         if self.marks is not None and batch == self._batch:
             self._has_cleared_gradients |= self.marks.have_changed(optimizer)
             self._has_moved_weights |= self._weights != sample_of(params_of(optimizer))
@@ -155,10 +162,13 @@ class GradResults:
                 address: each for address, each in self.sums.items() if each.batch == batch
             }
 
-    def forget(self, params: Sequence[Tensor]) -> None:
-        """Discards the results for these weights."""
+    def check_and_forget(self, optimizer: Optimizer) -> str:
+        """Returns `why_not_additive` for an optimizer's weights, and discards their results."""
+        params = params_of(optimizer)
+        reason = self.why_not_additive(params)
         for p in params:
             self.sums.pop(p.data_ptr(), None)
+        return reason
 
 
 def has_gradient(optimizer: Optimizer) -> bool:

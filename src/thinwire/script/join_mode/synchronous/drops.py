@@ -18,7 +18,7 @@ import math
 
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.synchronous.replica import ScriptReplica, Trained
+from thinwire.script.join_mode.synchronous.replica import ScriptReplica, StepOutcome, Trained
 from thinwire.script.join_mode.synchronous.schedules import Schedules
 from thinwire.sync.reducer.frames import BatchLabel, Frames, furthest_batch
 
@@ -57,7 +57,7 @@ class BatchDrops:
     """
 
     def __init__(self, data: MachineData, replica: ScriptReplica) -> None:
-        self._data = data
+        self._activity = data.activity
         self._splitter = data.splitter
         self._replica = replica
         self._schedules = Schedules(replica, made_after=data)
@@ -72,31 +72,29 @@ class BatchDrops:
         # For each optimizer, the place of the batch and the step count at its last gradient.
         self._last_gradients: dict[int, tuple[tuple[int, ...], int]] = {}
 
-    def _place(self, trained: Trained) -> tuple[int, ...]:
-        if self._data.has_trainer:  # A trainer counts a step for each batch, even a skipped one.
-            return 0, trained.steps()
-        return self._splitter.parts[-1].place
-
-    def take_label(self, trained: Trained, terms: int = 0) -> BatchLabel:
+    def take_label(self, trained: Trained) -> BatchLabel:
         """Returns the label of the gradient that the script has just completed."""
+        has_trainer = self._activity.fit is not None
+        steps = trained.counter.steps
         batches = self._splitter.trained_batches - self._trained_batches
         self._trained_batches += batches
         if batches:
             self._notices = self._notices + 1 if self._has_skipped else 0
             self._has_skipped = False
-        place = self._place(trained)
+        # A trainer counts a step for each batch, even a skipped one.
+        place = (0, steps) if has_trainer else self._splitter.part.place
         # A script that has loaded a checkpoint may begin its data anywhere.
         is_near = not trained.first_step if self._was_together is None else self._was_together
-        position = place, trained.steps()
+        position = place, steps
         is_repeat = self._last_gradients.get(trained.number) == position
         self._last_gradients[trained.number] = position
         limit = MAX_ACCUMULATED_DROPS if batches > 1 else MAX_DROPS
         return BatchLabel(
             place=place,
-            batches=0 if self._data.has_trainer else batches,
+            batches=0 if has_trainer else batches,
             step=sum(self._replica.steps.values()),
             may_drop=bool(place) and is_near and self._drops < limit,
-            terms=terms,
+            terms=self._splitter.choice.training.in_loader.divisors.shares.take_terms(),
             is_repeat=is_repeat,
         )
 
@@ -112,34 +110,34 @@ class BatchDrops:
             place=(epoch, index + 1),
             is_empty=True,
             schedule=self._schedules.steps(),
+            terms=0,
             is_repeat=False,
         )
 
     @property
     def is_dropping(self) -> bool:
         """Whether the script has a batch that is known to be dropped."""
-        place = self._splitter.parts[-1].place
-        return not self._data.has_trainer and place != () and place < self._furthest.place
+        place = self._splitter.part.place
+        return self._activity.fit is None and place != () and place < self._furthest.place
 
     def follow(self, furthest: BatchLabel) -> None:
         """Records the furthest batch of any machine, after a void exchange."""
         self._furthest = furthest._replace(place=tuple(furthest.place))
 
-    def drops(self, trained: Trained, label: BatchLabel) -> bool:
-        """Returns whether the current step must have no effect, and if so marks it as dropped."""
-        if not (label.may_drop and label.place < self._furthest.place):
+    def drops(self, label: BatchLabel) -> StepOutcome | None:
+        """Returns how the step with this label is dropped; None if it must have its effect."""
+        furthest = self._furthest
+        if not (label.may_drop and label.place < furthest.place):
             self._furthest = _NO_BATCH
-            return False
+            return None
         self._drops += 1
-        trained.is_dropped = True
-        if _has_missed_step(label, self._furthest):
-            trained.is_counted = False  # The next exchange then shows the missed step.
-            return True
+        if _has_missed_step(label, furthest):
+            return StepOutcome.UNCOUNTED  # The next exchange then shows the missed step.
         # Count this step only if the machines ahead have counted one for the skipped batch.
-        trained.is_counted = label.step < self._furthest.step
-        if self._furthest.is_empty or not trained.is_counted:
+        is_counted = label.step < furthest.step
+        if furthest.is_empty or not is_counted:
             self._schedules.save()
-        return True
+        return StepOutcome.DROPPED if is_counted else StepOutcome.UNCOUNTED
 
     def batch_ends(self) -> None:
         """Runs when the script is done with a batch."""

@@ -37,13 +37,9 @@ class PassCounter:
 
     Args:
         passes: the number of backward passes that the process has run so far.
-
-    Attributes:
-        has_exchanged: whether the current step has had an exchange.
     """
 
     def __init__(self, passes: int) -> None:
-        self.has_exchanged = False
         self._usual_count = 0
         self._latest = 0
         self._at_step = passes
@@ -64,7 +60,6 @@ class PassCounter:
         self._latest = count
         self._completing_indices.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
         self._at_step = self._at_exchange
-        self.has_exchanged = False
 
     def is_last(self, passes: int) -> bool:
         """Returns whether the pass that has just ended should be a step's last."""
@@ -86,7 +81,6 @@ class PassCounter:
         """Records an exchange after `passes` backward passes, `in_batch` of them for this batch."""
         self._at_exchange = passes
         self._in_batch = in_batch
-        self.has_exchanged = True
 
 
 class GradientMarks:

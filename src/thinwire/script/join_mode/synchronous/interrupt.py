@@ -6,29 +6,37 @@ A script that handles a signal itself is left alone: it saves a checkpoint, or k
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable
+from typing import Protocol
 
 from thinwire.sync.common.interrupts import Interrupts
+
+
+class Interrupted(Protocol):
+    """The training that a signal interrupts."""
+
+    def is_updating(self) -> bool:
+        """Returns whether an optimizer is changing its weights. A signal then waits."""
+
+    def store_state(self) -> None:
+        """Runs before a signal takes its usual effect."""
 
 
 class InterruptHandler:
     """Takes over the signals that have Python's default handlers.
 
     Args:
+        training: is asked before a signal takes effect.
         has_ranks: whether the machine has several ranks. torchrun sends them SIGTERM if one has
             failed, and a rank that is blocked in a collective could not run a handler.
 
     Attributes:
-        store_state: called before the signal takes its usual effect.
-        is_updating: whether an optimizer is changing its weights. A signal then waits.
-        signals: holds such a signal, which the caller must deliver after the optimizer's step.
+        signals: holds a waiting signal, which the caller must deliver after the optimizer's step.
     """
 
-    def __init__(self, has_ranks: bool) -> None:
-        self.store_state: Callable[[], None] = lambda: None
-        self.is_updating = False
+    def __init__(self, training: Interrupted, has_ranks: bool) -> None:
+        self._training = training
         self._is_storing = False
-        self.signals = Interrupts(lambda: self.is_updating, self._signal_arrives)
+        self.signals = Interrupts(training.is_updating, self._signal_arrives)
         numbers = []
         if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
             numbers.append(signal.SIGINT)
@@ -39,11 +47,11 @@ class InterruptHandler:
     def _signal_arrives(self, _: bool) -> None:
         """Stores the state, unless a second signal has interrupted an update or this method."""
         number = self.signals.number
-        is_repeated = self.is_updating or self._is_storing
+        is_repeated = self._training.is_updating() or self._is_storing
         self._is_storing = True
         try:
             if not is_repeated:
-                self.store_state()
+                self._training.store_state()
         finally:
             self._is_storing = False
             if number == signal.SIGTERM:

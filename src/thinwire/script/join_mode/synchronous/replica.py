@@ -9,16 +9,17 @@ A state is a dictionary. These are its entries for optimizer number 0:
     learned/0         the learning rates, and state that depends on a metric; see `Learned`
     scaler            the state of the script's `GradScaler`
 
-A machine that has received a state catches up by running *idle* steps, which do not train.
-session.py calls `catch_up` with the state, `restore` once the script has reached the run's step,
-and `training_continues` at the first step that trains. steps.py calls `idle_step_ends`.
+A machine that has received a state *fast-forwards*: its script runs the steps that it has missed,
+without training. meeting.py calls `catch_up` with the state, `restore` once the script has reached
+the run's step, and `training_continues` at the first step that trains.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
-from typing import Any
+from enum import Enum, auto
+from typing import Any, Protocol
 from weakref import ref
 
 import torch
@@ -27,9 +28,13 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire.base import tensor_file
+from thinwire.base.device_number import scale_of
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.torch import persistent_buffers
+from thinwire.coordination.machine.channel import Status
+from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
+from thinwire.local_steps.runtime.pacer import round_seconds
 from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.model_files import files_beside
@@ -42,51 +47,74 @@ from thinwire.script.join_mode.optimizers.learned import (
     state_of,
     write_learned,
 )
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.script.join_mode.synchronous.gradient_watch import GradientWatch
 from thinwire.script.join_mode.synchronous.support import setting
+from thinwire.sync.common.estimator import StepEstimator
+from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.costs.admission import TrainingEstimates
-from thinwire.sync.costs.estimates import StepCosts
+from thinwire.sync.costs.estimates import StepCosts, expected_overlap
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.reducer.means import Means
+from thinwire.sync.state.drift import FrozenWeights
 from thinwire.sync.state.replica import Content
 from thinwire.sync.state.spool import copy_out, release_pages
 from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
 
 
+class StepOutcome(Enum):
+    """What an optimizer's step does with its gradient."""
+
+    TAKEN = auto()
+    """It applies the gradient."""
+    SKIPPED = auto()
+    """It has no effect on any machine, since some machine's gradient is not finite."""
+    DROPPED = auto()
+    """It has no effect, since another machine's script has skipped the batch."""
+    UNCOUNTED = auto()
+    """Like `DROPPED`, and it is not counted, since that machine has counted no step."""
+    FAST_FORWARDED = auto()
+    """It has no effect, since the run has taken it already."""
+
+
+class StepCount(Protocol):
+    """Counts an optimizer's steps; see `SynchronousSteps`."""
+
+    steps: int
+
+    @property
+    def is_unscaled(self) -> bool: ...
+
+    def add_steps(self, steps: int) -> None: ...
+
+
 class Trained:
     """One optimizer of the script, and the models that it trains.
 
     Attributes:
-        steps: returns the number of steps that the script has taken with the optimizer.
-        add_steps: adds a number of steps to that count.
-        first_step: the optimizer's step count when it began to train in this process.
-        is_unscaled: whether a scaler has already unscaled the current gradient.
-        is_skipped: whether all machines skip the current step.
-        is_dropped: whether the current step has no effect, since another machine skipped its batch.
-        place: the epoch and the index of the batch that produced the last gradient.
-        is_counted: False if the machine that skipped the batch has counted no step for it.
+        number: the optimizer's number in the script.
+        folder: its folder in the run's store.
+        optimizer: a weak reference to it.
+        counter: counts its steps.
+        first_step: its step count when it began to train in this process.
+        place: the epoch and the index of the batch that produced its last gradient.
+        has_ended: whether its training has ended.
+        frozen: the parameters of its models that no optimizer trains.
     """
 
     def __init__(
-        self,
-        number: int,
-        optimizer: Optimizer,
-        models: Sequence[nn.Module],
-        steps: Callable[[], int],
-        add_steps: Callable[[int], None],
+        self, phase: Phase, optimizer: Optimizer, models: Sequence[nn.Module], counter: StepCount
     ) -> None:
-        self.number = number
+        self.number = phase.optimizer
+        self.folder = phase.folder
         self.optimizer = ref(optimizer)
-        self.steps = steps
-        self.add_steps = add_steps
-        self.first_step = steps()
-        self.is_unscaled = False
-        self.is_skipped = False
-        self.is_dropped = False
-        self.is_counted = True
+        self.counter = counter
+        self.first_step = phase.step
         self.place: tuple[int, ...] = ()
         self.has_ended = False
+        self.frozen = FrozenWeights(p for model in models for p in model.parameters())
         # A script's function may return, and drop its model, before the last state is stored.
         self._strong_refs = [unwrapped_module(model) for model in models]
         self._models = [ref(model) for model in self._strong_refs]
@@ -106,7 +134,15 @@ class Trained:
         """Drops the strong references to the models, so that they can be freed."""
         self._strong_refs = []
         self._layers = []
-        self.is_skipped = False
+        self.frozen = FrozenWeights(())
+
+    def gradient_is_complete(self, place: tuple[int, ...]) -> None:
+        """Records the batch of the optimizer's present gradient."""
+        self.place = place
+
+    def end(self) -> None:
+        """Records that the optimizer's training has ended."""
+        self.has_ended = True
 
     def _named_tensors(
         self, list_tensors: Callable[[nn.Module], Iterable[tuple[str, Any]]]
@@ -140,32 +176,50 @@ class ScriptReplica:
     """Reads and writes this process's training state, as the `Replica` interface requires.
 
     Args:
-        data: the loaders and the plans of this process.
-        means: the objects that average each optimizer's gradients; empty except on the first rank.
+        data: the objects that follow the script's data.
+        watch: knows the script's `GradScaler`.
+        status: tells how many steps remain.
+        device: where the first optimizer's model computes.
+        earlier_steps: the step counts of earlier optimizers that a resumed script has skipped.
 
     Attributes:
         trained: the script's optimizers and their models, keyed by the optimizer's number.
-        scaler: returns the script's `GradScaler`, if it has one.
-        step_costs, step_estimates: the callbacks that implement `costs` and `estimates`.
+        device: where the newest optimizer's model computes.
+        means: the objects that average each optimizer's gradients; empty except on the first rank.
+        estimator: has the durations of the latest steps.
+        skipped: the optimizers whose latest mean gradient was not finite.
         lacking: the number of steps by which the received state lags the step to catch up to.
-        skipped_optimizers: the step counts of earlier optimizers that a resumed script has skipped.
     """
 
-    def __init__(self, data: MachineData, means: Means) -> None:
-        self._data = data
-        self.means = means
+    def __init__(
+        self,
+        data: MachineData,
+        watch: GradientWatch,
+        status: Status,
+        device: torch.device,
+        earlier_steps: Steps,
+    ) -> None:
+        self._placement = MeanPlacement(
+            setting("outer_on"),
+            lambda number: self.trained[number].models,
+            lambda number: [self.trained[number].optimizer()],
+        )
         self.trained: dict[int, Trained] = {}
-        self.scaler: Callable[[], Any] = lambda: None
-        self.step_costs: Callable[[int], StepCosts]
-        self.step_estimates: Callable[[], TrainingEstimates]
-        self.can_skip = False
+        self.device = device
+        self.means = Means(self._placement.new_mean)
+        self.estimator = StepEstimator(self.means, device, data.splitter.first_step_seconds)
+        self.skipped: set[int] = set()
         self.lacking = 0
-        self.skipped_optimizers: dict[int, int] = {}
-        self._is_catching_up = False
+        self._data = data
+        self._watch = watch
+        self._status = status
+        self._earlier_steps = dict(earlier_steps)
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        # The steps that the other machines had taken before the last exchange, and this one not.
+        self._missed_steps = 0
         self._targets: Steps = {}  # The step count that each optimizer must catch up to.
-        # The received state. It is restored after each run of idle steps, until a step trains.
-        self._state: TrainingState | None = None
+        # Its state is restored whenever the script has reached those counts, until a step trains.
+        self._catch_up: CatchUp | None = None
 
     def add(self, trained: Trained) -> None:
         """Adds a new optimizer, and releases the optimizers that have ended."""
@@ -173,9 +227,35 @@ class ScriptReplica:
             if old.has_ended or old.optimizer() is None:
                 old.release()
                 self.means.release(old.number)
+                self.skipped.discard(old.number)
+        optimizer = trained.optimizer()
+        assert optimizer is not None
         self.trained[trained.number] = trained
+        self.device = params_of(optimizer)[0].device
         self.note_trained(trained)
         self._write_tensors([trained], with_weights=True)
+
+    # A step.
+
+    def loss_scale(self) -> float | Tensor:
+        """Returns the factor by which the script's `GradScaler` multiplies its loss."""
+        return scale_of(self._watch.scaler(), self.device)
+
+    def removed_scale(self, trained: Trained) -> float:
+        """Returns the factor by which an optimizer's gradients were unscaled after their pass."""
+        return float(self.loss_scale()) if trained.counter.is_unscaled else 1.0
+
+    def gradient_is_complete(self, trained: Trained, fraction: float) -> None:
+        """Records a new gradient, whose passes have each had this fraction of a batch."""
+        self._placement.part_ends(fraction)
+        self.skipped.discard(trained.number)
+        trained.gradient_is_complete(self._data.splitter.part.place)
+
+    def step_is_averaged(self, trained: Trained, is_skipped: bool, missed_steps: int) -> None:
+        """Records the result of an exchange; see `_Result` in exchange.py."""
+        self._missed_steps = missed_steps
+        if is_skipped:
+            self.skipped.add(trained.number)
 
     def note_trained(self, trained: Trained) -> None:
         """Records the tensors that train now, since a script may freeze them later."""
@@ -198,19 +278,38 @@ class ScriptReplica:
     # The `Replica` interface, which the manager calls; sync/state/replica.py documents it.
 
     @property
+    def can_skip(self) -> bool:
+        fit = self._data.activity.fit
+        return fit is not None and fit.can_skip
+
+    @property
     def steps(self) -> Steps:
-        steps = {number: trained.steps() for number, trained in self.trained.items()}
-        return self.skipped_optimizers | steps
+        steps = {number: trained.counter.steps for number, trained in self.trained.items()}
+        return self._earlier_steps | steps
 
     @property
     def position(self) -> int:
         return sum(self.steps.values()) - self.lacking
 
     def costs(self, machines: int) -> StepCosts:
-        return self.step_costs(machines)
+        costs = self.estimator.costs(machines, self._exchanged_tensors)
+        cut = self._data.step_sampler.cut
+        passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
+        # Among several ranks, a gradient is complete only when DDP has averaged it.
+        last_pass = costs.step / passes if own_ranks()[1] == 1 else 0.0
+        overlap = expected_overlap(last_pass, costs.entries)
+        return costs._replace(round=round_seconds(costs.entries, self.device), overlap=overlap)
+
+    def _exchanged_tensors(self) -> list[Tensor]:
+        """Returns the tensors that a step exchanges; before any exchange, all trained tensors."""
+        for numbers in (self.means.last_exchanges, self.trained):
+            optimizers = (self.trained[number].optimizer() for number in numbers)
+            if tensors := [p for o in optimizers if o is not None for p in training_in(o)]:
+                break
+        return tensors
 
     def estimates(self) -> TrainingEstimates:
-        return self.step_estimates()
+        return self.estimator.estimates(self._status.steps_left, has_ranks=own_ranks()[1] > 1)
 
     def is_finite(self) -> bool:
         return all(t.is_released or self._is_finite(t) for t in self.trained.values())
@@ -256,8 +355,8 @@ class ScriptReplica:
                 continue
             entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
             entries[f"optimizer/{number}"] = saved
-            entries[f"learned/{number}"] = read_learned(optimizer, self._data)
-        if (scaler := self.scaler()) is not None:
+            entries[f"learned/{number}"] = read_learned(optimizer, self._data.activity.fit)
+        if (scaler := self._watch.scaler()) is not None:
             entries["scaler"] = scaler.state_dict()
         return entries
 
@@ -300,36 +399,43 @@ class ScriptReplica:
 
     def catch_up(self, catch_up: CatchUp) -> None:
         """Loads a state's weights at once, since the script may evaluate or save while behind."""
-        self._targets = catch_up.steps
-        self._is_catching_up = True
+        targets, new_state = catch_up
+        state = new_state or self._state  # A later meeting may only have raised the targets.
+        self._catch_up = CatchUp(targets, state)
+        self._targets = targets
         first = min(self.trained)
-        self.skipped_optimizers |= {n: steps for n, steps in catch_up.steps.items() if n < first}
-        if catch_up.state is not None:
-            self._state = catch_up.state
-            if (scaler := self.scaler()) is not None:
+        self._earlier_steps |= {n: steps for n, steps in targets.items() if n < first}
+        if new_state is not None:
+            if (scaler := self._watch.scaler()) is not None:
                 # Steps without training never overflow, so the scale would grow without limit.
-                self._state.entries.setdefault("scaler", scaler.state_dict())
+                new_state.entries.setdefault("scaler", scaler.state_dict())
             self._write_tensors(self.trained.values(), with_weights=True)
-        reached = self._targets if self._state is None else self._state.steps
-        self.lacking = sum(self._targets.values()) - sum(reached.values())
+        reached = targets if state is None else state.steps
+        self.lacking = sum(targets.values()) - sum(reached.values())
 
-    def count_missed(self, targets: Steps, missed: int) -> None:
-        """Adds up to `missed` steps to the optimizers' step counts, without exceeding `targets`."""
+    @property
+    def _state(self) -> TrainingState | None:
+        return None if self._catch_up is None else self._catch_up.state
+
+    def count_missed(self, targets: Steps) -> None:
+        """Counts the steps whose batches the script has had already, up to `targets`."""
+        missed = self._missed_steps
+        self._missed_steps = 0
         for number, trained in self.trained.items():
-            steps = max(0, min(missed, targets.get(number, 0) - trained.steps()))
-            trained.add_steps(steps)
+            steps = max(0, min(missed, targets.get(number, 0) - trained.counter.steps))
+            trained.counter.add_steps(steps)
             missed -= steps
 
     def steps_behind(self, trained: Trained) -> int:
         """Returns how many steps of an optimizer the script must still run through."""
         if trained.number not in self._targets:
             return 0
-        return max(0, self._targets[trained.number] - trained.steps())
+        return max(0, self._targets[trained.number] - trained.counter.steps)
 
     @property
     def is_behind(self) -> bool:
         """Whether the script has been given a state, and the weights are not those of its step."""
-        if not self._is_catching_up:
+        if self._catch_up is None:
             return False
         steps = self.steps
         return self.lacking > 0 or any(steps.get(n, 0) < end for n, end in self._targets.items())
@@ -337,7 +443,7 @@ class ScriptReplica:
     @property
     def is_training(self) -> bool:
         """Whether the script has taken a step of its own since it was last given a state."""
-        return not self._is_catching_up
+        return self._catch_up is None
 
     def is_before_later_steps(self, trained: Trained) -> bool:
         """Returns whether the script has caught up with one optimizer, but not with a later one."""
@@ -348,20 +454,21 @@ class ScriptReplica:
         is_due = any(n not in steps or steps[n] < self._targets[n] for n in later)
         return is_due and not self.steps_behind(trained)
 
-    def idle_step_ends(self, trained: Trained) -> None:
-        """Restores the received tensors, which an idle step may have changed."""
+    def fast_forwarded_step_ends(self, trained: Trained) -> None:
+        """Restores the received tensors, which a step without training may have changed."""
         optimizer = trained.optimizer()
         assert optimizer is not None
-        # An idle step has a learning rate of zero, so weights move only in a group without one.
+        # Such a step has a learning rate of zero, so weights move only in a group without one.
         has_no_rate = any(group.get("lr") is None for group in optimizer.param_groups)
         is_last = self.steps_behind(trained) == 0
         self._write_tensors([trained], with_weights=has_no_rate or is_last)
 
     def restore(self) -> None:
         """Gives the optimizers the state that was received, once the script has caught up."""
-        if self._state is None:
+        if self._catch_up is None or self._catch_up.state is None:
             return
-        entries = self._state.entries
+        entries = self._catch_up.state.entries
+        # The weights have not moved since `catch_up`, but the present step has written buffers.
         self._write_tensors(self.trained.values(), with_weights=False)
         for number, trained in self.trained.items():
             optimizer = trained.optimizer()
@@ -379,12 +486,13 @@ class ScriptReplica:
                     optimizer.state.clear()  # There may be no room for both states.
                 state = {index: copy_out(param_state) for index, param_state in state.items()}
                 load_state(optimizer, state, rest, casts)
-                write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
-        if (scaler := self.scaler()) is not None and entries.get("scaler"):
+                learned = deepcopy(entries.get(f"learned/{number}", {}))
+                write_learned(optimizer, self._data.activity.fit, learned)
+        if (scaler := self._watch.scaler()) is not None and entries.get("scaler"):
             old_scale = scaler.get_scale()
             scaler.load_state_dict(entries["scaler"])
             # The present gradients were computed with the old scale.
-            optimizers = (t.optimizer() for t in self.trained.values() if not t.is_unscaled)
+            optimizers = (t.optimizer() for t in self.trained.values() if not t.counter.is_unscaled)
             for p in (p for o in optimizers if o is not None for p in params_of(o)):
                 if p.grad is not None:
                     p.grad.mul_(scaler.get_scale() / old_scale)
@@ -392,18 +500,17 @@ class ScriptReplica:
     def training_continues(self) -> None:
         """Frees the received state, once the script trains again."""
         self.lacking = 0
-        self._is_catching_up = False
-        self._state = None
+        self._catch_up = None
 
     @torch.no_grad()
     def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:
         """Copies the received buffers, and optionally the weights, into the script's models."""
-        if self._state is None:
+        if (state := self._state) is None:
             return
         for trained in optimizers:
             tensors = trained.buffers() | (trained.parameters() if with_weights else {})
             for name, tensor in tensors.items():
-                stored = self._state.entries.get(f"model/{trained.number}/{name}")
+                stored = state.entries.get(f"model/{trained.number}/{name}")
                 if stored is None:
                     continue
                 if stored.shape != tensor.shape:

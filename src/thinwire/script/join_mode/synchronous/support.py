@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from thinwire.base.command import SETTINGS, command_options
-from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import in_backward
 from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
@@ -91,14 +90,6 @@ def differences_to_one_machine(has_batch_norm: bool) -> str:
     if has_batch_norm:
         causes = "rounded gradients, random numbers (as in dropout) and per-machine BatchNorm"
     return f"{causes} make the model differ from one machine's"
-
-
-def log_local_steps(reason: str) -> None:
-    """Logs that the run takes local steps, and how that affects the trained model."""
-    LOG.info(
-        "the machines take local steps, since %s. They exchange updates every few steps, so the "
-        "model will differ from one machine's", reason,
-    )  # fmt: skip
 
 
 def refuse_if_asked(reason: str) -> None:

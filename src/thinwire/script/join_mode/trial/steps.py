@@ -26,7 +26,6 @@ from thinwire.base.command import ON_CONNECT
 from thinwire.base.private_apis.torch import never_compiled
 from thinwire.base.system import REAL
 from thinwire.coordination.machine.trial import MACHINE_COUNTS, VARIABLE, TrialResult
-from thinwire.coordination.plans.plan import Plan
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.machine import own_ranks
@@ -75,7 +74,7 @@ class Trial:
     """Follows the steps of a script's optimizers. The first one's steps are those that it times.
 
     Args:
-        data: the loaders and the plans of this process.
+        data: the objects that follow the script's data.
         describe: adds the reasons and the training's length to a result.
         session: returns the session of synchronous steps, if the script can take them.
     """
@@ -99,7 +98,6 @@ class Trial:
         self._start_time = 0.0
         self._last_time = 0.0
         self._eval_forwards = 0
-        self._seen_parts = 0
         atexit.register(self._script_ends)
 
     def watch(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
@@ -130,8 +128,8 @@ class Trial:
         session = self._session()
         if session is None or session.why_alone:
             end_trial(self._result())
-        self._rehearsal = session.rehearsal = Rehearsal()
-        self._data.splitter.records_losses = True
+        # Only a machine's first rank compresses, and only its result is written.
+        self._rehearsal = session.stepper.begin_forecast() if session.stepper else Rehearsal()
         self._split_among(1)
         self._start_time = REAL.monotonic()
 
@@ -141,13 +139,7 @@ class Trial:
 
     def _time_step(self) -> None:
         """Records the step's time under its size, unless it warms up or includes an evaluation."""
-        splitter = self._data.splitter
-        # The parts since the last step, or the newest part if there were none.
-        parts = list(splitter.parts)[min(-1, self._seen_parts - splitter.count) :]
-        self._seen_parts = splitter.count
-        if splitter.splits_at_model:
-            parts = [splitter.at_model.part]
-        fraction = statistics.mean(part.fraction for part in parts)
+        fraction = self._data.splitter.step.previous.fraction
         eval_forwards = self._data.activity.counts.eval_forwards
         self._steps += 1
         if self._steps <= WARM_UP_STEPS:
@@ -160,7 +152,7 @@ class Trial:
         """Moves on to the next number of machines, after every `STEPS_OF_TURN` steps."""
         step_sampler = self._data.step_sampler
         is_due = self._steps >= WARM_UP_STEPS and (self._steps - WARM_UP_STEPS) % STEPS_OF_TURN == 0
-        if not (is_due and self._data.splits_steps and step_sampler.plans):
+        if not (is_due and self._data.division.splits_steps and step_sampler.plans):
             return
         capacity = max(1, step_sampler.cut.capacity)
         # At most `capacity` machines can share a step. Skip counts that would repeat that split.
@@ -169,8 +161,7 @@ class Trial:
 
     def _split_among(self, machines: int) -> None:
         step_sampler = self._data.step_sampler
-        plan = step_sampler.plans[-1]
-        step_sampler.plans = [Plan.equal(plan.unit, range(machines), len(plan.shares))]
+        step_sampler.start_with(range(machines), len(step_sampler.plans[-1].shares))
 
     def _has_enough(self) -> bool:
         seconds = REAL.monotonic() - self._start_time

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from threading import current_thread, main_thread
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 from weakref import WeakSet, ref
 
 import torch
 from torch import nn
 
 from thinwire.base.private_apis.torch import in_backward, is_capturing
+from thinwire.script.join_mode.watch.fit import Fit
 from thinwire.script.join_mode.watch.generators import (
     HOST_RNGS,
     IsolatedRNGState,
@@ -64,6 +65,13 @@ class SavedPosition(NamedTuple):
     machines: int = 0
 
 
+class Checkpoints(Protocol):
+    """Knows what the script's optimizers have loaded."""
+
+    def loaded_position(self) -> SavedPosition | None:
+        """Returns the data position of a checkpoint loaded since the last step, if there is one."""
+
+
 class Activity:
     """Tracks when a script enters and leaves training, and switches its RNG state.
 
@@ -78,8 +86,7 @@ class Activity:
         has_loader: whether some loader has fed training.
         has_training_batch: whether some loader was asked for a batch that is meant for training.
         has_rollouts: whether the script has trained on samples that its model generated.
-        loaded_position: returns the position from a checkpoint that was loaded after the last step,
-            or None.
+        fit: the call of a trainer that runs the training loop; None if the script runs it.
     """
 
     def __init__(self, rng: RNGSwitcher | ScriptRNG | None) -> None:
@@ -90,7 +97,8 @@ class Activity:
         self.has_loader = False
         self.has_training_batch = False
         self.has_rollouts = False
-        self.loaded_position: Callable[[], SavedPosition | None] = lambda: None
+        self.fit: Fit | None = None
+        self._checkpoints: Checkpoints | None = None
         self._has_used_per_machine_rng = False
         self._trains_in_eval_mode = False
         self._training_model: Callable[[], nn.Module | None] = lambda: None
@@ -102,6 +110,31 @@ class Activity:
         self._resumed_from = SavedPosition()
         self._script_seeds: Seeds = []
         self._calls_by_purpose: dict[object, int] = {}
+
+    def follow_checkpoints(self, checkpoints: Checkpoints) -> None:
+        """Records that the script has an optimizer, which may load a checkpoint."""
+        self._checkpoints = checkpoints
+
+    def loaded_position(self) -> SavedPosition | None:
+        """Returns the data position of a checkpoint loaded since the last step, if there is one."""
+        return None if self._checkpoints is None else self._checkpoints.loaded_position()
+
+    def on_new_optimizer(self) -> None:
+        """Records that the script has created an optimizer for a model."""
+        self.capture_script_seeds()
+        self.has_new_optimizer = True
+
+    def on_rollouts(self) -> None:
+        """Records that the script has trained on samples that its model generated."""
+        self.has_rollouts = True
+
+    def on_fit_begin(self, fit: Fit) -> None:
+        """Records that a trainer begins its training loop."""
+        self.fit = fit
+
+    def on_fit_end(self) -> None:
+        """Records that the trainer's loop has ended."""
+        self.fit = None
 
     def count(self, event: str) -> None:
         """Increments the field of `counts` that has this name."""

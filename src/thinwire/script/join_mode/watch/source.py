@@ -56,6 +56,7 @@ class SourceReader:
         rng_state: the RNG state for reading the source; None leaves the global RNGs as they are.
         start_state: how the source started, so that a `StatefulDataLoader` can replay it.
         stateful_iterator: the source's iterator, if its own state replaces `start_state`.
+        is_rotated: whether `rotate` was called.
     """
 
     def __init__(self, source: Any, clones_batches: bool) -> None:
@@ -64,6 +65,7 @@ class SourceReader:
         self.rng_state: IsolatedRNGState | None = None
         self.start_state: dict[str, Any] = {}
         self.stateful_iterator: Any = None
+        self.is_rotated = False
         self._opened: Any = None
         # The value of `_batches` at the last read. If it is unchanged, the source has begun.
         self._read_from: object = None
@@ -159,6 +161,7 @@ class SourceReader:
         if self._batches is None:
             self._batches = chain(self._source)
         self._batches = rotated(self._batches, length, fraction)
+        self.is_rotated = True
 
 
 def _draws_only_at_start(source: Any) -> bool:

@@ -26,6 +26,7 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.optimizers.state import StateInStore
 from thinwire.script.join_mode.process.experiment import confirm_run
+from thinwire.script.join_mode.stepping.local import LocalStepping
 from thinwire.script.join_mode.synchronous.support import NEEDS_LOCAL_STEPS, refuse_if_asked
 from thinwire.script.join_mode.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
@@ -277,13 +278,14 @@ def _attach(engine: Any) -> EngineAdapter | None:
     confirm_run(engine.global_steps)
     phase = Phase(world.optimizer_registry.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
-    if not world.synchronous.run_is_local(optimizer, phase.optimizer, NOT_SYNCHRONOUS):
+    stepping = world.stepping_for(optimizer, phase.optimizer, NOT_SYNCHRONOUS)
+    if not isinstance(stepping, LocalStepping):
         refuse_if_asked(NOT_SYNCHRONOUS)
         world.cannot_share(NEEDS_LOCAL_STEPS.format(NOT_SYNCHRONOUS))
         _UNSHARED.add(engine)
         return None
     world.optimizer_registry.arrive(optimizer, phase.optimizer, [])
-    rounds = world.local.start_phase([model], optimizer, phase, may_pause=False)
+    rounds = stepping.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)
 
 

@@ -24,7 +24,7 @@ from thinwire.base.private_apis.python import loop_calls
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.counts import is_used
-from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
@@ -129,7 +129,7 @@ class LoopWindows:
             return
         find_cut = cache(lambda: window_cut(data, role))
         accumulates = torch.is_grad_enabled() and loop_calls(inspect.currentframe(), "accumulate")
-        if accumulates and data.splitter.must_be_exact and not self._why_no_window:
+        if accumulates and data.splitter.policy.must_be_exact and not self._why_no_window:
             self._why_no_window = why_loop_looks(has_whole_batches=True)
         first_call = self._calls
         role.assigned_batches = 0
@@ -193,7 +193,7 @@ class LoopWindows:
             self._check = None
         if reason:
             self._why_no_window = reason
-            self._data.splitter.on_new_cut()
+            self._data.cut_anew()
 
     def accumulate_begins(self, accelerator: Any) -> None:
         """Makes this machine's last micro-batch the last of the accelerator's window."""

@@ -18,8 +18,14 @@ from torch import Tensor
 
 from thinwire.base.private_apis.lightning import count_as_stepped, skips_backward, zero_grad_of
 from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole
-from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
+from thinwire.script.libraries.windows.window import (
+    Window,
+    drop_batches,
+    loop_of_trainer,
+    window_cut,
+)
 from thinwire.trainers.lightning.pace import steps_of_epoch
 from thinwire.trainers.patch import replaced
 
@@ -30,6 +36,13 @@ def owns_window(trainer: Any) -> bool:
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
         return False
     return module.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
+
+
+def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
+    """Returns how a fit's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
+    window = trainer.accumulate_grad_batches if owns_window(trainer) else 1
+    steps = [(trainer.lightning_module.training_step, 0)]
+    return loop_of_trainer(Loop(window), steps, must_be_exact)
 
 
 class _NotOwn(Exception):
@@ -131,12 +144,12 @@ class FitWindows(Iterator[Any]):
         is_single = not is_skipped and (skips_backward(trainer) or self._cut is None)
         count = trainer.accumulate_grad_batches - ready % trainer.accumulate_grad_batches
         count = min(1 if is_single else count, trainer.num_training_batches - ready)
-        trained = self._data.samples_trained
+        trained = self._data.samples.trained
         batches = list(islice(self._batches(), max(0, count)))
         self.is_on_way &= not batches
         if is_skipped and batches:  # Lightning counts the batches, and so validates when due.
             self.skipped -= 1
-            self._data.samples_trained = trained
+            self._data.samples.rewind(trained)
             return [(batch, False) for batch in batches]
         if is_single or self._cut is None or not batches:
             return [(batch, True) for batch in batches]

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial, wraps
 from itertools import islice
+from types import MethodType
 from typing import Any
 
 import torch
@@ -19,23 +20,32 @@ from torch import Tensor
 
 from thinwire.base.private_apis.transformers import LOG_SAVE_EVALUATE, RUN_EPOCH
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole
-from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
+from thinwire.script.libraries.windows.window import (
+    Window,
+    drop_batches,
+    loop_of_trainer,
+    window_cut,
+)
 from thinwire.trainers.patch import replaced
 
 COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
 """Matches the trainers whose loss has a baseline that is a mean over the batch."""
 
 
-def loop_of(trainer: Any) -> Loop:
-    """Returns how a trainer's steps can be split."""
+def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
+    """Returns how a trainer's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
     names = (cls.__name__ for cls in type(trainer).__mro__)
     coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
     if trainer.is_deepspeed_enabled:
         return Loop(1, coupled_by, why_no_window="DeepSpeed counts the micro-batches itself")
     owns_window = hasattr(trainer, "get_batch_samples")
-    return Loop(trainer.args.gradient_accumulation_steps if owns_window else 1, coupled_by)
+    loop = Loop(trainer.args.gradient_accumulation_steps if owns_window else 1, coupled_by)
+    # The class has the methods, since thinwire wraps those of the instance.
+    methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
+    steps = [(MethodType(method, trainer), 1) for method in methods]
+    return loop_of_trainer(loop, steps, must_be_exact)
 
 
 class TrainerWindows:
@@ -154,7 +164,7 @@ class TrainerWindows:
             return self._step(*args, **kwargs)
         if self._is_own.popleft():
             loss = self._step(*args, **kwargs) * self._window.scale
-            if self._data.splitter.lacks_other_parts and not self._is_own:
+            if self._window.lacks_other_parts and not self._is_own:
                 self._add_other_parts(self._window, *args)
             return loss
         return torch.zeros((), device=self._trainer.args.device)
@@ -163,7 +173,6 @@ class TrainerWindows:
         self, window: Window, model: Any, _: Any = None, tokens: Any = None
     ) -> None:
         """Completes the step's gradient with the micro-batches of machines that have left."""
-        self._data.splitter.lacks_other_parts = False
         if not window.other_batches or window.is_padded:
             return
         other_batches, other_tokens = self._fetch(

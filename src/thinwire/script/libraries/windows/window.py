@@ -11,29 +11,45 @@ from torch import Tensor
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.at_model.loop import why_step_looks
 from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.policy import Loop
+from thinwire.script.join_mode.split.ways import OpenWindow
 from thinwire.script.join_mode.watch.content import samples_in
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 
 def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
     """Returns how a loader's steps are split, if they are split by micro-batch; otherwise None."""
-    if role is None or not data.is_split(role):
+    if role is None or not data.division.is_split(role):
         return None
-    cut = data.splitter.cut_for(role, is_final=True)
+    cut = data.splitter.choice.cut_for(role, is_final=True)
     return cut if cut.unit == "micro-batch" else None
+
+
+def loop_of_trainer(loop: Loop, steps: Sequence[tuple[Any, int]], must_be_exact: bool) -> Loop:
+    """Adds to a trainer's loop what the user's own step does with its batch.
+
+    Args:
+        loop: the loop, as far as the trainer's settings show it.
+        steps: the methods that get a batch, each with the position of that argument.
+        must_be_exact: whether a step that keeps something of its samples must get all of them.
+    """
+    if must_be_exact and loop.window > 1 and (why_keeps := why_step_looks(steps, True)):
+        loop = loop._replace(window=1, why_no_window=why_keeps)
+    return loop._replace(why_looks=why_step_looks(steps, has_whole_batches=False))
 
 
 def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], count: int) -> int:
     """Drops up to `count` training batches, loading as few as possible; returns how many."""
-    trained = data.samples_trained
-    dropped = sum(1 for _ in islice(source, min(1, count)))  # A sweep begins with its first batch.
-    # A trainer that has resumed reads a copy of its loader, which has a role of its own.
-    latest = data.last_sweeps[role]() if dropped and role in data.last_sweeps else None
-    if latest is not None and len(data.roles.declared_loaders()) == 1:
-        dropped += latest.skip(count - dropped)
-    dropped += sum(1 for _ in islice(source, count - dropped))
-    data.samples_trained = trained
+    with data.samples.uncounted():
+        # A sweep begins with its first batch.
+        dropped = sum(1 for _ in islice(source, min(1, count)))
+        # A trainer that has resumed reads a copy of its loader, which has a role of its own.
+        latest = data.sweeps.latest_of(role) if dropped else None
+        if latest is not None and len(data.roles.declared_loaders()) == 1:
+            dropped += latest.skip(count - dropped)
+        dropped += sum(1 for _ in islice(source, count - dropped))
     return dropped
 
 
@@ -50,12 +66,12 @@ class Window:
 
     def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
         self._data = data
-        self._passes = 0
+        self._open = OpenWindow()
         self.is_padded = False
         # Local steps wait only at the end of a round, so turns even out an odd micro-batch.
-        rotates = not data.splitter.needs_steady_rows
+        rotates = not data.splitter.choice.needs_steady_rows
         select, self._plan = data.step_sampler.assign(cut, Slot(0, step), rotates)
-        is_whole = data.splitter.is_in_whole_first_step
+        is_whole = data.splitter.choice.is_in_whole_first_step
         indices = set(range(len(batches)) if is_whole else select(len(batches)))
         self._is_copy = is_whole and data.machine != min(self._plan.active_machines)
         self.local_batches = [batch for n, batch in enumerate(batches) if n in indices]
@@ -92,25 +108,23 @@ class Window:
         """
         data = self._data
         samples = sum(samples_in(batch, role.batch_size) for batch in self.local_batches)
-        data.samples_trained += 0 if self._is_copy else samples * local_ranks()
-        weight = len(self.local_batches) if tokens is None else tokens
-        latest = data.last_sweeps[role]() if role in data.last_sweeps else None
-        position = () if latest is None else latest.place
-        data.splitter.record(
-            StepPart(
-                1 / self.scale, weight, self._plan, passes=len(self.local_batches), place=position
-            )
-        )
-        data.splitter.lacks_other_parts = False
-        data.splitter.mark_micro_batch()
+        data.samples.add_trained(0 if self._is_copy else samples * local_ranks())
+        passes = len(self.local_batches)
+        weight = passes if tokens is None else tokens
+        latest = data.sweeps.latest_of(role)
+        place = () if latest is None else latest.place
+        part = StepPart(1 / self.scale, weight, self._plan, passes=passes, place=place)
+        self._open = data.splitter.window_begins(part)
+
+    @property
+    def lacks_other_parts(self) -> bool:
+        """Whether the machines that were to run `other_batches` have left."""
+        return self._open.lacks_other_parts
 
     def backward(self, run: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Runs a library's backward pass for one of this machine's micro-batches."""
-        splitter = self._data.splitter
-        self._passes += 1
-        splitter.micro_batches_left = len(self.local_batches) - self._passes
+        self._open.pass_begins()
         try:
             return run(loss * self.scale, *args, **kwargs)
         finally:
-            if len(self.local_batches) <= self._passes:
-                splitter.micro_batches_left = None
+            self._open.pass_ends()

@@ -8,7 +8,9 @@ gradient for all rows. Each machine continues the backward pass with its own.
     rows.py       the rows of a call's arguments
     state.py      undoes what a forward pass does to a module and to the random generators
     check.py      checks once that a call's parts add up to the whole call
+    checks.py     runs that check for each kind of call, and keeps the results
     call.py       one split call: its outputs, and what is needed to repeat any machine's rows
+    peers.py      connects the calls to the other machines
     splitter.py   decides which calls are split, and keeps those of the current step
 
 Read splitter.py first.

@@ -65,8 +65,8 @@ class Peers(Protocol):
     """The other machines, as a call needs them."""
 
     @property
-    def is_behind(self) -> bool:
-        """Whether this machine only passes through its steps, so that no value matters."""
+    def needs_no_values(self) -> bool:
+        """Whether this machine only passes through its steps, or only times them."""
 
     def swap(self, note: bytes) -> Mapping[int, Bytes]:
         """Sends a note, and returns those that the other machines have sent."""
@@ -187,7 +187,7 @@ class SplitCall:
         parts = {machine: head.scalars for machine, (head, _) in self._swap(SCALARS, own).items()}
         parts[shares.machine] = own
         for machine in shares.rows.keys() - parts.keys():
-            is_fake = self._peers.is_behind
+            is_fake = self._peers.needs_no_values
             parts[machine] = (
                 own if is_fake else describe(self._repeat(machine), shares.rows[machine])
             )
@@ -215,7 +215,7 @@ class SplitCall:
             elif machine in notes and len(notes[machine][1]) == shape[0] * own[0].nbytes > 0:
                 data = torch.frombuffer(bytearray(notes[machine][1]), dtype=own.dtype)
                 piece = host.to_device(data.view(shape), own.device)
-            elif self._peers.is_behind:
+            elif self._peers.needs_no_values:
                 piece = own[:1].expand(shape)
             else:
                 piece = self._repeat(machine)[index].to(own.dtype)

@@ -90,6 +90,34 @@ def why_loop_looks(has_whole_batches: bool = False) -> str:
     return ""
 
 
+def why_step_looks(steps: Iterable[tuple[Any, int]], has_whole_batches: bool) -> str:
+    """Like `why_loop_looks`, for the methods by which a user tells a trainer how to take a step.
+
+    Args:
+        steps: the bound methods, each with the position of the argument that is the batch.
+        has_whole_batches: see `why_loop_looks`.
+    """
+    for method, position in steps:
+        plain = inspect.unwrap(getattr(method, "__func__", method))
+        code = getattr(plain, "__code__", None)
+        if code is None or not is_of_user(code.co_filename):
+            continue
+        if not isinstance(function := _function_of(code), ast.FunctionDef):
+            return f"the source of {code.co_filename} cannot be read"
+        values = _names_seen_by(plain) | {"self": getattr(method, "__self__", None)}
+        reader = _Reader(function, code.co_filename, values, 0, has_whole_batches)
+        batch = [each.arg for each in function.args.args][1 + position :][:1]
+        try:
+            reader.read_step(batch)
+        except Looks as looks:
+            return str(looks)
+    return ""
+
+
+def _names_seen_by(function: Any) -> dict[str, Any]:
+    return {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+
+
 def _read_frame(frame: FrameType, source: Taint, has_whole_batches: bool) -> Taint:
     """Reads the function of a frame whose present line yields `source`. Returns its result's."""
     code = frame.f_code
@@ -183,6 +211,12 @@ class _Reader:
         self._fields = {*fields}
         self._block(self._function.body)
         return self._result
+
+    def read_step(self, batch: Sequence[str]) -> None:
+        """Reads a function that gets a batch in these arguments, and returns its loss."""
+        results = (node.value for node in self._nodes if isinstance(node, ast.Return))
+        self._losses |= {result.id for result in results if isinstance(result, ast.Name)}
+        self.read(dict.fromkeys(batch, Taint.ROWS), batch)
 
     def _looks(self, node: ast.stmt | ast.expr, action: str) -> Looks:
         return Looks(f"line {node.lineno} of {self._file} {action}")
@@ -348,6 +382,9 @@ class _Reader:
         # A closure for `optimizer.step` may hold the backward pass.
         if is_followed or any("backward" in _name_of(each) for each in ast.walk(call)):
             return
+        # Lightning's metric of a whole micro-batch is true, and all machines get their mean.
+        if self._has_whole_batches and ast.unparse(call.func).startswith("self.log"):
+            return
         owner = self._taint(call.func)
         given = max(map(self._taint, _operands(call)), default=Taint.NONE)
         # A count may weight a mean, as in `meter.update(loss, len(x))`, or set a pause.
@@ -439,7 +476,7 @@ class _Reader:
             plain = getattr(target, "__func__", target)
             function = _function_of(plain.__code__)
             file = plain.__code__.co_filename
-            values = {**plain.__globals__, **inspect.getclosurevars(plain).nonlocals}
+            values = _names_seen_by(plain)
             values["self"] = getattr(target, "__self__", None)
             taints = {}
             bound = int(plain is not target)

@@ -1,0 +1,101 @@
+"""Checks each kind of call of a script's models once, and keeps the results."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+
+from thinwire.base.private_apis.module_calls import Call
+from thinwire.base.private_apis.torch import is_transformed
+from thinwire.base.system import REAL
+from thinwire.coordination.plans.cut import Cut
+from thinwire.script.join_mode.split.at_model.check import (
+    Layout,
+    NotAdditive,
+    NotSeparable,
+    check_call,
+)
+from thinwire.script.join_mode.split.at_model.rows import Arguments
+from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
+from thinwire.script.join_mode.split.modules import BATCH_NORMS
+from thinwire.script.join_mode.split.script_frames import frames_outside, is_inside
+
+MAX_CHECKS = 16
+"""The number of kinds of call that are checked for each module. Any further one stays whole."""
+
+
+class Refusal(NamedTuple):
+    """Why a call is not split, and whether that is because it couples the rows of a batch."""
+
+    reason: str
+    couples_rows: bool
+
+
+class CallChecks:
+    """Knows which calls of which modules can be split.
+
+    Attributes:
+        cut: how the first call that can be split is divided; None if there is none.
+        refusal: why the first call that cannot be split is whole; None if there is none.
+        seconds: the time that all checks have taken.
+    """
+
+    def __init__(self) -> None:
+        self.cut: Cut | None = None
+        self.refusal: Refusal | None = None
+        self.seconds = 0.0
+        self._layouts: WeakKeyDictionary[nn.Module, dict[Hashable, Layout | None]] = (
+            WeakKeyDictionary()
+        )
+
+    def layout_of(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
+        """Returns how a call is split, and checks it if it is the first of its kind."""
+        layouts = self._layouts.setdefault(module, {})
+        signature = arguments.signature
+        if signature in layouts or len(layouts) >= MAX_CHECKS:
+            return layouts.get(signature)
+        if not _is_checkable(module, arguments):
+            return None
+        has_batch_norm = any(isinstance(m, BATCH_NORMS) and m.training for m in module.modules())
+        cut = choose_cut(Recipe(arguments.rows, has_batch_norm=has_batch_norm), machines=2)
+        if cut.reason and arguments.rows > 1:  # This is not kept: a later batch may be larger.
+            too_few = NotSeparable(f"gets too few rows: {cut.reason.partition(', and')[0]}")
+            self._refuse(module, too_few)
+            return None
+        layout = layouts[signature] = self._check(module, call, arguments)
+        is_first = not any(torch.is_tensor(t) and t.requires_grad for t in arguments.leaves)
+        if layout is not None and is_first:
+            self.cut = self.cut or cut
+        return layout
+
+    def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
+        if is_inside("torch.utils.checkpoint"):
+            self._refuse(module, NotSeparable("runs inside a checkpoint"))
+            return None
+        start_time = REAL.monotonic()
+        try:
+            return check_call(module, call, arguments)
+        except NotAdditive as error:
+            self._refuse(module, error)
+            return None
+        finally:
+            self.seconds += REAL.monotonic() - start_time
+
+    def _refuse(self, module: nn.Module, error: NotAdditive) -> None:
+        caller = next(frames_outside(()))
+        place = f"line {caller.f_lineno} of {caller.f_code.co_filename}"
+        reason = f"the {type(module).__name__} that {place} calls {error}"
+        self.refusal = self.refusal or Refusal(reason, not isinstance(error, NotSeparable))
+
+
+def _is_checkable(module: nn.Module, arguments: Arguments) -> bool:
+    """Returns False if a module has nothing to train, or tensors that are not ordinary yet."""
+    params = [*module.parameters()]
+    tensors = filter(torch.is_tensor, (*params, *arguments.leaves))
+    if any(map(nn.parameter.is_lazy, params)) or any(map(is_transformed, tensors)):
+        return False
+    return any(p.requires_grad for p in params)
