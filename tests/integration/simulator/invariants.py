@@ -165,11 +165,7 @@ def _members_agree(cluster: Cluster) -> Iterator[str]:
 
 
 def _survivors_stay_together(cluster: Cluster) -> Iterator[str]:
-    """Two machines without a fault that have shared a step share all later ones.
-
-    If a split ends before they have agreed on a view, they may find that the listener's side has
-    dropped them. Each then completes that one step alone, and joins the listener's side again.
-    """
+    """Two machines without a fault that have shared a step share all later ones."""
     faults = cluster.struck
     if any(f.kind == "partition" and cluster.machines[f.machine].listens for f in faults):
         return  # It takes all links down.
@@ -181,21 +177,12 @@ def _survivors_stay_together(cluster: Cluster) -> Iterator[str]:
         if is_split or not any(m.listens or m.hardware.is_reachable for m in pair):
             continue
         first, second = (machine.scripts[0].taken for machine in pair)
-        listener = cluster.scenario.listener
-        cuts_from_listener = sum((listener in side) != (pair[0].number in side) for side in splits)
         has_shared = False
         for step in sorted(first.keys() & second.keys()):
             if first[step].was_ended or second[step].was_ended:
                 break  # A machine that has stood by until the run's end completes its step alone.
             is_shared = first[step].exchange == second[step].exchange is not None
-            if (
-                has_shared
-                and not is_shared
-                and cuts_from_listener
-                and (first[step].was_dropped or second[step].was_dropped)
-            ):
-                cuts_from_listener -= 1
-            elif has_shared and not is_shared:
+            if has_shared and not is_shared:
                 yield f"machines {[m.number for m in pair]} have trained step {step} separately"
                 break
             has_shared |= is_shared

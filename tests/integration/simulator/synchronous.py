@@ -60,12 +60,11 @@ class Waited(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """A trained step: its time, its `last_exchange`, whether it has lost its group, and whether
-    the launcher has ended the script during it."""
+    """A trained step: its time, its `last_exchange`, and whether the launcher has ended the
+    script during it."""
 
     time: float
     exchange: tuple[str, int, int] | None
-    was_dropped: bool
     was_ended: bool
 
 
@@ -133,7 +132,6 @@ class SynchronousScript(Script):
 
     def _take_step(self) -> None:
         windows = self.windows
-        self._was_in_group = self.sync is not None and self.sync.group is not None
         windows.step_sampler.skims = self._target - self.step > MAX_READ_AHEAD
         self._fraction = windows.assign(self.step)
         self._compute()
@@ -278,10 +276,8 @@ class SynchronousScript(Script):
         if not is_skipped:
             weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
         self.windows.in_model.update(samples)
-        was_dropped = self._was_in_group and self.last_exchange is None
-        self.taken[self.step] = Taken(
-            self.process.node.scheduler.now, self.last_exchange, was_dropped, self.got_sigterm
-        )
+        now = self.process.node.scheduler.now
+        self.taken[self.step] = Taken(now, self.last_exchange, self.got_sigterm)
         self.steps_behind += self._is_outranked()
         if self.last_exchange is not None:
             rounds_alike = not any(each.rounding for each in self._scenario.machines)

@@ -1,8 +1,9 @@
 """One member's part in agreeing on a view: it votes, and decides whom not to wait for.
 
-A *view* lists a group's members, and a member *votes* to give it up; view.py describes the
-protocol. The *listener* is the machine that serves the store. A *presence* is an object in that
-store that exists while a member is connected to it. An *incarnation* is one start of a machine.
+A *view* lists a group's members, and a member *votes* to give it up. Its *consent* names the
+members that it has stopped waiting for; view.py describes the protocol. The *listener* is the
+machine that serves the store. A *presence* is an object in that store that exists while a member is
+connected to it. An *incarnation* is one start of a machine.
 
 `StepGroup` polls `gone` and `must_vote` while it waits, and calls `agree` if either says so. The
 coroutines yield store requests such as `Create`, and get the answers; see
@@ -14,6 +15,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from thinwire.base.wait_log import WaitLog
@@ -29,7 +31,17 @@ from thinwire.coordination.store.calls import (
     get,
     now,
 )
-from thinwire.sync.group.view import LEFT, NEXT, PRESENT, View, Vote, next_view
+from thinwire.sync.group.view import (
+    ADOPTED,
+    LEFT,
+    NEXT,
+    PRESENT,
+    WITHOUT,
+    View,
+    Vote,
+    next_view,
+    who_stays,
+)
 
 RECONNECT_SECONDS = 5.0
 """The seconds that a member gets to return after it has also lost its listener connection."""
@@ -66,17 +78,34 @@ class _Ballot(NamedTuple):
 
     Args:
         voted: the exchange at which each member has voted.
+        consents: for each member that has voted, the members that it has stopped waiting for.
         left: the members that have left.
         present: the members that are in this view, and are connected to the listener.
         elsewhere: the members that are in a later view, or in a rival of this one.
-        is_over: whether the next view has been decided.
+        is_over: whether the view has a successor.
     """
 
     voted: Mapping[int, int]
+    consents: Mapping[int, Collection[int]]
     left: Collection[int]
     present: Collection[int]
     elsewhere: Collection[int]
     is_over: bool
+
+
+@dataclass
+class _Outages:
+    """The times since which members have had no connection to this member, and to the listener."""
+
+    disconnected_since: dict[int, float] = field(default_factory=dict)
+    absent_since: dict[int, float] = field(default_factory=dict)
+
+    def overdue(self, time: float, disconnected: set[int], absent: set[int]) -> set[int]:
+        """Records the current outages, and returns the members whose time is up."""
+        self.disconnected_since = {m: self.disconnected_since.get(m, time) for m in disconnected}
+        self.absent_since = {m: self.absent_since.get(m, time) for m in absent}
+        unreachable = {m for m in disconnected if time - self.disconnected_since[m] > VOTE_TIMEOUT}
+        return unreachable | {m for m in absent if time - self.absent_since[m] > RECONNECT_SECONDS}
 
 
 class Quorum:
@@ -107,6 +136,10 @@ class Quorum:
 
     def show_presence(self, view: View) -> StoreCoroutine[None]:
         """Marks this machine as connected to the listener, and as a member of a view."""
+        copy_name = f"{ADOPTED}.{view.token}"
+        if view.previous_token and copy_name not in (yield Names(view.previous_folder)):
+            # Other members may not have read this view before the store lost it.
+            yield Create(f"{view.previous_folder}/{copy_name}", view.to_bytes())
         presence_name = f"{self._name}.{view.name}"
         names = yield Names(PRESENT)
         has_vanished = self._presence_name and self._presence_name not in names
@@ -165,8 +198,8 @@ class Quorum:
     ) -> StoreCoroutine[View]:
         """Votes, and returns the next view.
 
-        Until some member has proposed that view, each pass of the loop finds the members whose
-        votes are still worth waiting for. If there are none, this member proposes it.
+        Until a successor of `view` includes this member, each pass of the loop renews this member's
+        consent. If the consents allow a successor with this member, it proposes that.
 
         Args:
             view: the view that this member gives up.
@@ -175,48 +208,82 @@ class Quorum:
             waited: the seconds for which this member has already waited.
 
         Raises:
-            Dropped: the next view lacks this machine.
+            Dropped: the others have continued without this machine, and none is left to join it.
         """
         start_time = (yield from now()) - waited
-        # The times since which members have had no connection to this member, and to the listener.
-        disconnected_since: dict[int, float] = {}
-        absent_since: dict[int, float] = {}
-        while (view_json := (yield from get(f"{view.folder}/{NEXT}"))) is None:
+        outages = _Outages()
+        while True:
+            successors, free_name = yield from _read_successors(view)
+            for successor in successors:
+                if [self._machine, self._incarnation] in successor.members:
+                    return successor
             ballot = yield from self._ballot(view)
+            if self._machine in ballot.left:
+                raise Dropped
             if self._machine not in ballot.voted:
                 name = f"{view.folder}/{self._machine}.{vote.exchange}"
                 yield Create(name, json.dumps(vote).encode())
-                # If the store has changed, the others need time to reach it, too.
-                disconnected_since = {}
-                absent_since = {}
+                outages = _Outages()  # If the store has changed, the others need time to reach it.
                 continue
-            time = yield from now()
-            awaited = {*vote.members} - {*ballot.voted, *ballot.left}
-            awaited -= self.gone(view, awaited, time - start_time)
-            reachable = {*connected()} - {*ballot.elsewhere}
-            disconnected_since = {m: disconnected_since.get(m, time) for m in awaited - reachable}
-            # A member without the store cannot vote, even if its connection to this member works.
-            late = awaited & self.late()
-            # A member shows its presence in a new store only when it next waits for the group. If
-            # its heartbeats arrive, it may just be in a long step, or be sending its state.
-            if self._not_back & disconnected_since.keys():
-                self._not_back -= yield from self._read_ungrouped()
-            suspects = {*(disconnected_since.keys() - self._not_back), *late}
-            absent = suspects - {*ballot.present}
-            absent_since = {m: absent_since.get(m, time) for m in absent}
-            # Give up at once on two signs of a fault, and after a timeout on one.
-            awaited -= disconnected_since.keys() & late
-            awaited -= {m for m, since in disconnected_since.items() if time - since > VOTE_TIMEOUT}
-            awaited -= {m for m, since in absent_since.items() if time - since > RECONNECT_SECONDS}
-            if awaited:
-                self._waits.remind(start_time, time, awaited, "to agree on the group's members")
-                yield Pause(MAX_POLL)
+            moved_on = {machine for successor in successors for machine, _ in successor.members}
+            members = {machine for machine, _ in view.members} - moved_on - {*ballot.left}
+            others = members.intersection(vote.members) - {self._machine}
+            awaited = others - (
+                yield from self._lost(view, ballot, others, connected, start_time, outages)
+            )
+            if successors and not awaited:
+                raise Dropped
+            consent = members - awaited - {self._machine}
+            staying = who_stays(members, {**ballot.consents, self._machine: consent})
+            if self._machine in staying:
+                yield from _propose(view, {m: ballot.voted[m] for m in staying}, free_name)
+            elif consent != ballot.consents[self._machine]:
+                yield from self._post_consent(view, consent)
             else:
-                yield from self._propose(view, ballot)
-        new_view = View(*json.loads(view_json))
-        if [self._machine, self._incarnation] not in new_view.members:
-            raise Dropped
-        return new_view
+                undecided = awaited - ballot.voted.keys() or awaited
+                time = yield from now()
+                self._waits.remind(start_time, time, undecided, "to agree on the group's members")
+                yield Pause(MAX_POLL)
+
+    def _lost(
+        self,
+        view: View,
+        ballot: _Ballot,
+        others: set[int],
+        connected: Callable[[], Collection[int]],
+        start_time: float,
+        outages: _Outages,
+    ) -> StoreCoroutine[set[int]]:
+        """Returns those of `others` that are not worth waiting for since `start_time` any more."""
+        time = yield from now()
+        peers = self._channel.view().peers
+        running = {m for m, start in view.members if m in peers and peers[m].incarnation == start}
+        # A voter that is still here may be waiting for a third member, so it has no time limit.
+        voting = others & running & ballot.voted.keys() & {*ballot.present}
+        gone = self.gone(view, voting, 0.0) | self.gone(view, others - voting, time - start_time)
+        disconnected = others - gone - ({*connected()} - {*ballot.elsewhere})
+        # A member without the store cannot vote, even if its connection to this member works.
+        late = others & self.late()
+        # A member shows its presence in a new store only when it next waits for the group. If
+        # its heartbeats arrive, it may just be in a long step, or be sending its state.
+        if self._not_back & disconnected:
+            self._not_back -= yield from self._read_ungrouped()
+        absent = ((disconnected - self._not_back) | late) - {*ballot.present}
+        # Another voter may have seen a fault sooner, unless it was itself cut off from this member.
+        consents = (ballot.consents[m] for m in voting if self._machine not in ballot.consents[m])
+        reported = {m for consent in consents for m in consent} - voting
+        # Give up at once on two signs of a fault, and after a timeout on one.
+        overdue = outages.overdue(time, disconnected - voting, absent)
+        return gone | (disconnected & (late | reported)) | overdue
+
+    def _post_consent(self, view: View, consent: Collection[int]) -> StoreCoroutine[None]:
+        """Replaces the set of members that this member has stopped waiting for."""
+        prefix = f"{self._machine}.{WITHOUT}."
+        names = yield Names(view.folder)
+        if old_names := [name for name in names if name.startswith(prefix)]:
+            yield Remove(tuple(f"{view.folder}/{name}" for name in old_names))
+        if mask := sum(1 << bit for bit, (m, _) in enumerate(view.members) if m in consent):
+            yield Create(f"{view.folder}/{prefix}{mask:x}", b"")
 
     def _remove_presences(self, kept_name: str) -> StoreCoroutine[None]:
         names = yield Names(PRESENT)
@@ -225,27 +292,8 @@ class Quorum:
         ]:
             yield Remove(tuple(f"{PRESENT}/{name}" for name in old_names))
 
-    def _propose(self, view: View, ballot: _Ballot) -> StoreCoroutine[None]:
-        """Stores the view that follows from the votes, unless another member has been faster."""
-        if self._machine in ballot.left:
-            raise Dropped
-        voted = {m: exchange for m, exchange in ballot.voted.items() if m not in ballot.left}
-        vote_data = yield Get(
-            tuple(f"{view.folder}/{m}.{exchange}" for m, exchange in voted.items())
-        )
-        if None in vote_data:  # The store has changed since the ballot was read.
-            return
-        votes = {m: Vote(*json.loads(data)) for m, data in zip(voted, vote_data, strict=True)}
-        if (yield Create(f"{view.folder}/{NEXT}", next_view(view, votes).to_bytes())):
-            yield Remove((f"{view.previous_folder}/",))
-
     def _ballot(self, view: View) -> StoreCoroutine[_Ballot]:
         """Restores this member's objects if the store lacks them, and reads all members' votes."""
-        names = yield Names(view.folder)
-        is_over = NEXT in names
-        if view.previous_token and not is_over and NEXT not in (yield Names(view.previous_folder)):
-            # Other members may not have read this view before the store lost it.
-            yield Create(f"{view.previous_folder}/{NEXT}", view.to_bytes())
         yield from self.show_presence(view)
         members = {(machine, incarnation) for machine, incarnation in view.members}
         all_presences = yield from read_presences()
@@ -254,11 +302,47 @@ class Quorum:
         not_behind = {presence.machine for presence in presences if presence.number >= view.number}
         elsewhere = not_behind - present
         self._not_back -= {presence.machine for presence in presences}
-        # A vote is named "<machine>.<exchange>", and a departure "<machine>.left".
-        pairs = [name.split(".") for name in sorted(names) if name != NEXT]
-        voted = {int(machine): int(suffix) for machine, suffix in pairs if suffix != LEFT}
-        left = [int(machine) for machine, suffix in pairs if suffix == LEFT]
-        return _Ballot(voted, left, present, elsewhere, is_over)
+        voted: dict[int, int] = {}
+        masks: dict[int, int] = {}
+        left = []
+        is_over = False
+        for name in sorted((yield Names(view.folder))):
+            author, kind, *mask = name.split(".")
+            if author in (NEXT, ADOPTED):
+                is_over = True
+            elif kind == LEFT:
+                left.append(int(author))
+            elif kind == WITHOUT:
+                masks[int(author)] = int(mask[0], 16)
+            else:
+                voted[int(author)] = int(kind)
+        consents = {
+            voter: {m for bit, (m, _) in enumerate(view.members) if masks.get(voter, 0) >> bit & 1}
+            for voter in voted
+        }
+        return _Ballot(voted, consents, left, present, elsewhere, is_over)
+
+
+def _read_successors(view: View) -> StoreCoroutine[tuple[list[View], str]]:
+    """Returns a view's successors, the adopted ones first, and the name for the next proposal."""
+    proposed: list[bytes] = []
+    while data := (yield from get(free_name := f"{view.folder}/{NEXT}.{len(proposed)}")):
+        proposed.append(data)
+    names = sorted((yield Names(view.folder)))
+    copies = tuple(f"{view.folder}/{name}" for name in names if name.startswith(ADOPTED))
+    adopted = (yield Get(copies)) if copies else []
+    return [View(*json.loads(data)) for data in (*adopted, *proposed) if data], free_name
+
+
+def _propose(view: View, voted: Mapping[int, int], name: str) -> StoreCoroutine[None]:
+    """Stores the view that follows from some votes as `name`, unless another member is faster."""
+    voters = sorted(voted)
+    vote_data = yield Get(tuple(f"{view.folder}/{m}.{voted[m]}" for m in voters))
+    if None in vote_data:  # The store has changed since the ballot was read.
+        return
+    votes = {m: Vote(*json.loads(data)) for m, data in zip(voters, vote_data, strict=True)}
+    if (yield Create(name, next_view(view, votes).to_bytes())):
+        yield Remove((f"{view.previous_folder}/",))
 
 
 def mark_as_left(view: View, machine: int) -> StoreCoroutine[None]:

@@ -1,20 +1,29 @@
 """A view lists the members of a group. The members agree on each new view in the listener's store.
 
-    steps/5e0c1d2f/3.907/2.17    the `Vote` by which machine 2 has given up view 3, at exchange 17
-    steps/5e0c1d2f/3.907/2.left  machine 2 has left
-    steps/5e0c1d2f/3.907/next    the view that follows
-    steps/present/2.81723.3.907  exists while that incarnation of machine 2 is in that view, and is
-                                 connected to the listener
+    steps/5e0c1d2f/3.907/2.17         the `Vote` by which machine 2 gives up view 3, at exchange 17
+    steps/5e0c1d2f/3.907/2.without.9  its consent; the bits of 0x9 index the view's members
+    steps/5e0c1d2f/3.907/2.left       machine 2 has left
+    steps/5e0c1d2f/3.907/next.0       the first view that was proposed to follow
+    steps/5e0c1d2f/3.907/adopted.512  a copy of a following view, written by one of its members
+    steps/present/2.81723.3.907       exists while that incarnation of machine 2 is in that view,
+                                      and is connected to the listener
 
 The *listener* is the machine that serves the store, an *exchange* is one all-reduce, and an
 *incarnation* is one start of a machine. A member *votes* to give up a view, and then completes no
-further exchange in it. Once all have voted or are gone, each proposes the next view. The listener
-creates an object only once, so the first proposal wins.
+further exchange in it. Its *consent* names the members that it has stopped waiting for.
+
+Two rules keep members together for as long as they wait for each other:
+
+1. A view's successor leaves a member out only if all who stay have consented; see `who_stays`.
+2. A successor binds only its own members. Those that it leaves out agree on another one.
+
+The listener creates an object only once, so all members read the proposals in the same order. Each
+adopts the first successor that includes it, and looks at the adopted ones first.
 
 The store may lose these objects, or another machine's store may take its place. Each member then
-writes its own objects again. Two stores may decide on different successors of a view, so names and
-messages carry a view's *token*, here 907, which is a checksum of the view and of its history. A
-member adopts only one successor, so members of two such *rival* views never exchange gradients.
+writes its own objects again. Since a view may have several successors, names and messages carry a
+view's *token*, here 907, which is a checksum of the view and of its history. A member adopts only
+one successor, so members of two such *rival* views never exchange gradients.
 
 An exchange needs a message from every member, so two votes differ by at most one exchange. If they
 differ, a member that has completed the exchange forwards its messages. Otherwise all repeat it.
@@ -23,14 +32,16 @@ differ, a member that has completed the exchange forwards its messages. Otherwis
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple
 from zlib import crc32
 
 PRESENT = "steps/present"
 NEXT = "next"
+ADOPTED = "adopted"
 LEFT = "left"
+WITHOUT = "without"
 Members = Sequence[Sequence[int]]
 """The machine number and the incarnation of each member."""
 
@@ -69,7 +80,7 @@ class View(NamedTuple):
 
     @property
     def folder(self) -> str:
-        """The store folder of this view's votes, and of its successor."""
+        """The store folder of this view's votes, and of its successors."""
         return f"steps/{self.group}/{self.name}"
 
     @property
@@ -98,6 +109,25 @@ class Vote(NamedTuple):
     connected: Sequence[int] = ()
     newcomers: Sequence[int] = ()
     admitted: Members = ()
+
+
+def who_stays(members: Collection[int], consents: Mapping[int, Collection[int]]) -> set[int]:
+    """Returns the largest set of voters that have all consented to leave out the other members.
+
+    Args:
+        members: the members of a view that have neither left nor been put into a successor.
+        consents: for each member that has voted, the members that it has stopped waiting for.
+
+    Example:
+        >>> who_stays([0, 1, 2], {0: [2], 1: [2]})
+        {0, 1}
+        >>> who_stays([0, 1, 2], {0: [2], 1: []})
+        set()
+    """
+    staying = consents.keys() & members
+    while waiting := {m for m in staying if {*members} - staying - {*consents[m]}}:
+        staying -= waiting
+    return staying
 
 
 def next_view(view: View, votes: Mapping[int, Vote]) -> View:
