@@ -1,6 +1,7 @@
 """Prints the timeline of one seed, or the violations in a range of seeds."""
 
 import argparse
+import gc
 import sys
 
 import torch
@@ -16,6 +17,9 @@ from tests.integration.simulator.scenario import (
     synchronous_from_seed,
     unlike_from_seed,
 )
+
+PROGRESS_INTERVAL = 100
+"""The number of seeds between two lines of progress."""
 
 
 def main() -> int:
@@ -34,6 +38,8 @@ def main() -> int:
     parser.add_argument("--survivors", action="store_true", help="the listener fails, and others")
     given = parser.parse_args()
     torch.set_num_threads(1)
+    gc.freeze()  # Each full collection would otherwise visit all objects of the imports.
+    gc.set_threshold(50_000)
     failed = 0
     draw = elastic_from_seed if given.elastic else from_seed
     if given.synchronous:
@@ -54,6 +60,8 @@ def main() -> int:
         failed += bool(found)
         for violation in found:
             print(f"seed {seed}: {violation}", flush=True)
+        if (seed + 1 - given.first) % PROGRESS_INTERVAL == 0:
+            print(f"seeds {given.first} to {seed} have run, and {failed} have failed", flush=True)
     print(f"seeds that break an invariant: {failed}")
     return 1 if failed else 0
 
