@@ -161,7 +161,7 @@ class Candidate:
             is_outbid = yield from self._is_outbid(bids)
             outbid_at = time if is_outbid else outbid_at
             if want and (offer := (yield from read_offer(want))) is not None:
-                catch_up = yield from self._accept(want, offer)
+                catch_up = yield from self._accept(want, offer, start_time)
                 if catch_up or self.is_refused:
                     return catch_up
                 want = ""
@@ -358,7 +358,7 @@ class Candidate:
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
         return name
 
-    def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
+    def _accept(self, want: str, offer: Offer, start_time: float) -> StoreCoroutine[CatchUp | None]:
         """Follows an offer; returns None if the machine must ask again or cannot read the state."""
         member = self._member
         yield Remove((f"{WANTS}/{want}",))
@@ -377,7 +377,7 @@ class Candidate:
             yield from member.enter(View(*offer.view))
         state = None
         if offer.state:
-            state = yield from self._download(want, offer)
+            state = yield from self._download(want, offer, start_time)
             if state is None:
                 yield from member.leave_group()
                 return None
@@ -393,9 +393,20 @@ class Candidate:
         yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
         return CatchUp(offer.steps, state)
 
-    def _download(self, want: str, offer: Offer) -> StoreCoroutine[TrainingState | None]:
-        """Returns the state of an offer; None if it has not arrived whole."""
-        progress = partial(self._member.transfers.update, "model")
+    def _download(
+        self, want: str, offer: Offer, start_time: float
+    ) -> StoreCoroutine[TrainingState | None]:
+        """Returns the state of an offer; None if it has not arrived whole.
+
+        Until its first byte arrives, the wait that began at `start_time` goes on, and is logged.
+        """
+
+        def progress(done: int, total: int) -> None:
+            self._member.transfers.update("model", done, total)
+            if not done:
+                time = self._setup.driver.system.monotonic()
+                self._waits.remind(start_time, time, [offer.leader], "to send the run's state")
+
         if offer.state != STREAMED:
             self._has_stream_failed = False
             return (yield from read_state(offer.state, progress))
