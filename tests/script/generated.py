@@ -29,6 +29,7 @@ LOSSES = {
     "centered": "F.cross_entropy(out - out.mean(0), y)",
 }
 """Of the model's output `out` for `x`, with the labels `y`, some of which are in `mask`."""
+COUPLED = ("cosine", "einsum", "detached keys", "ranking", "centered")
 LOADERS = {
     "in order": "DataLoader(data, BATCH)",
     "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
