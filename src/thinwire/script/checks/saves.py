@@ -28,6 +28,7 @@ from thinwire.base.ending import has_failed
 from thinwire.base.log import LOG
 from thinwire.base.private_apis.torch import after_state_dict, is_capturing, untraced
 from thinwire.base.warning import log_warning
+from thinwire.coordination.machine.channel import SAVED, Channel
 from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.checks import comparison
@@ -69,12 +70,11 @@ class SaveCheck:
 
     Attributes:
         board: the board shared with other machines; None on a rank that does not post its saves.
-        on_file: called with the path of each file in which the script has saved its model.
     """
 
     def __init__(self) -> None:
         self.board: Noticeboard | None = None
-        self.on_file: Callable[[str], None] = lambda _: None
+        self._channel: Channel | None = None
         self._models: list[_Followed] = []
         self._equal: list[_EqualWeights] = []
         self._saves: dict[str, Saved] = {}
@@ -92,6 +92,14 @@ class SaveCheck:
         self._last_line: Callable[[], None] = lambda: None
         # At exit, finalizers run from the newest to the oldest, so this follows the run's summary.
         weakref.finalize(self, self.log_last_line)
+
+    def compare_on(self, board: Noticeboard) -> None:
+        """Lets this rank post its saves, and compare them with those of other machines."""
+        self.board = board
+
+    def report_to(self, channel: Channel) -> None:
+        """Tells a launcher of each file in which the script saves its model."""
+        self._channel = channel
 
     def follow(self, rounds: ScriptRounds, closer: Closer) -> None:
         """Tracks the saves of the model that an optimizer trains, even after its rounds end."""
@@ -208,8 +216,8 @@ class SaveCheck:
         """Runs when the script saves weights, and records their checksums for comparison."""
         checksums = sample_checksums(samples)
         path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
-        if path:
-            self.on_file(str(path))
+        if path and self._channel is not None:
+            self._channel.mark(SAVED, json.dumps(os.path.abspath(str(path))))
         labels = comparison.comparison_labels(str(path))
         if self._models:
             self._global_step = self._models[-1].global_step

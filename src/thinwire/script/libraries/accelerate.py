@@ -26,11 +26,11 @@ def install(module: Any) -> None:
         loader = prepare(accelerator, *args, **kwargs)
         if isinstance(loader, DataLoader):
             role = machine_data().roles.of(getattr(loader, "base_dataloader", loader))
-            role.prefetches_last_batch = True
             if accelerator.split_batches:
-                role.read_mode = "split"
-            elif type(loader).__name__ == "DataLoaderDispatcher":
-                role.read_mode = "dispatched"
+                role.set_prepared("split")
+            else:
+                is_dispatched = type(loader).__name__ == "DataLoaderDispatcher"
+                role.set_prepared("dispatched" if is_dispatched else None)
         return loader
 
     _split_windows(module.Accelerator)

@@ -108,12 +108,8 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
         if machine_data().activity.fit is None:
             splitter = machine_data().splitter
             splitter.choice.loops.declare(loop_of(loop.trainer, splitter.policy.must_be_exact))
-        roles = machine_data().roles
-        roles.declared_accumulation = loop.trainer.accumulate_grad_batches
-        try:
+        with machine_data().roles.declaring(loop.trainer.accumulate_grad_batches):
             _set_up_shard(original, loop)
-        finally:
-            roles.declared_accumulation = 0
 
 
 def _set_up_shard(setup_data: Call, loop: Any) -> None:

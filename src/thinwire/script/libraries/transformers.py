@@ -54,7 +54,7 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         is_training = name == "get_train_dataloader"
         batches_per_step = trainer.args.gradient_accumulation_steps if is_training else 0
         roles.declare(roles.of(base_loader), batches_per_step)
-        roles.of(base_loader).group_size = getattr(trainer, "num_generations", None) or 1
+        roles.of(base_loader).set_group_size(getattr(trainer, "num_generations", None) or 1)
         if is_training:
             from thinwire.script.libraries.windows.transformers import loop_of
 

@@ -286,6 +286,10 @@ class Member:
                 "whole-steps", "one machine trains, and any other stands by, since %s", reason
             )
 
+    def keep_steps_whole(self, reason: str) -> None:
+        """Like `stop_splitting`, for a reason that has been logged already."""
+        self.why_alone = self.why_alone or reason
+
     @property
     def shares_steps(self) -> bool:
         """Whether the current plan assigns samples of synchronous steps to other machines."""

@@ -203,12 +203,13 @@ class DataDivision:
         """Returns whether a training loader is split, and not sharded; may wait for others."""
         if not self.wants_split:
             return False
-        if role.is_split is None:
+        is_split = role.is_split
+        if is_split is None:
             self.shapes(role)
-            role.is_split = self.plans[0].splits_steps and self._may_split(role)
-        if role.is_split:
-            role.unverified_lengths.clear()  # A split loader keeps its length, even if it trains.
-        return role.is_split
+            is_split = self.plans[0].splits_steps and self._may_split(role)
+        if role.is_split is None or role.unverified_lengths:
+            role.set_split(is_split)
+        return is_split
 
     def _may_split(self, role: LoaderRole) -> bool:
         if not role.declared:

@@ -74,8 +74,7 @@ class TrainingGuess:
         counts = self._counts_at_last_fetch = self._activity.counts
         self._grad_at_last_fetch = torch.is_grad_enabled()
         self.fetches += 1
-        self._role.is_read = True
-        self._role.single_batch_sweep = (self.stack, counts) if self.fetches == 1 else None
+        self._role.batch_is_read((self.stack, counts) if self.fetches == 1 else None)
 
     def looks_like_evaluation(self) -> bool:
         """Returns whether an uncertain sweep should no longer be expected to train."""

@@ -16,7 +16,6 @@ from thinwire.script.join_mode.watch.roles import (
     LoaderRoles,
     only_shows_length,
     purpose_of_length,
-    stack_of_script,
 )
 
 TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
@@ -79,10 +78,8 @@ class LoaderLengths:
         else:
             epoch = self._activity.epochs
         batches = self._division.sharded_length(role, max(0, epoch), batches, drops_last(loader))
-        role.sharded_length = batches
-        if purpose == "count":
-            self.has_promised = True
-            role.told_length = batches
+        role.sharded_length_is_given(batches, is_relied_on=purpose == "count")
+        self.has_promised |= purpose == "count"
         return batches
 
     def _keeps_length(self, role: LoaderRole) -> bool:
@@ -94,6 +91,6 @@ class LoaderLengths:
                 return True
             may_get_trainer = not sys.modules.keys().isdisjoint(TRAINER_MODULES)
             if may_get_trainer and role.batch_size < MIN_SAMPLES * self._policy.machines:
-                role.unverified_lengths[stack_of_script()] = False, self._activity.counts.steps
+                role.full_length_is_given(self._activity.counts.steps)
                 return True
         return division.is_split(role)

@@ -35,7 +35,7 @@ def visible_length(data: MachineData, own_length: Callable[[Any], int], loader: 
     role = data.roles.of(loader)
     if length == role.sharded_length and not role.has_own_length:
         return length  # The subclass has cached a length that is already sharded.
-    role.has_own_length = True
+    role.computes_own_length()
     return data.lengths.length(loader, lambda: length)
 
 

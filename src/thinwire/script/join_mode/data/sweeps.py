@@ -196,13 +196,13 @@ class LoaderSweep(Iterator[Any]):
         # A stateful loader starts its sweep when asked for its state, perhaps before the loop.
         if is_expected or (is_stateful and role is self._data.roles.likeliest_training_loader()):
             self._split.choose()
-        reader.rng_state = self._new_rng_state() if is_expected else None
+        reader.use_rng(self._new_rng_state() if is_expected else None)
         is_split = self._split.cut is not None
         if not role.is_stream and (is_expected or is_stateful):
             reader.start(self._seeds.of_source if is_expected else None, iterator_state, is_split)
         if is_split and role.has_lists and not (role.batch_size or role.seen_batch_size):
             first_batches = reader.start_state.get("head", ())
-            role.seen_batch_size = max(map(length_hint, first_batches), default=0)
+            role.set_seen_batch_size(max(map(length_hint, first_batches), default=0))
             self.cut_anew()
         is_guess = is_expected and not is_certain and not is_split
         if is_guess and role.shuffles and _is_ascending(reader.start_state["head"]):
@@ -283,7 +283,7 @@ class LoaderSweep(Iterator[Any]):
             repeats = self._reader.count_repeats()
             # With other batch sizes, machines might count differently.
             if len(set(self._data.division.shapes(self.role))) == 1:
-                self.role.repeats = repeats
+                self.role.set_repeats(repeats)
 
     # A loaded batch.
 
@@ -379,7 +379,7 @@ class LoaderSweep(Iterator[Any]):
         self._start()
         if self._reader.rng_state is None:
             # From now on, the sampler's random numbers must be equal on all machines, too.
-            self._reader.rng_state = self._new_rng_state()
+            self._reader.use_rng(self._new_rng_state())
         with data.sweeps.inside_loader:
             self._shard_or_rotate(confirm=True)
         if self.is_sharded:

@@ -8,8 +8,6 @@ machines' updates after some local steps. In an *elastic* run machines come and 
 
 from __future__ import annotations
 
-import json
-import os
 from collections.abc import Sequence
 from functools import partial
 from typing import cast
@@ -19,7 +17,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.command import command_options
-from thinwire.coordination.machine.channel import SAVED
 from thinwire.coordination.machine.inputs import read_files, report_inputs
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.origin import Origin, OriginCheck, name_of_run
@@ -341,13 +338,11 @@ class OptimizerRegistry:
             return
         self._has_begun = True
         if self.data.machines > 1:
-            self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
+            self.follower.saves.compare_on(MachineBoard(own_identity(), launcher_channel()))
         if (channel := launcher_channel()) is not None:
             begin_training(channel, own_training(), script_steps)
             report_inputs(channel, has_resumed=script_steps > 0)
-            self.follower.saves.on_file = lambda path: channel.mark(
-                SAVED, json.dumps(os.path.abspath(path))
-            )
+            self.follower.saves.report_to(channel)
 
     def optimizer_ended(self) -> None:
         """Resets the state of the current training, unless another optimizer still trains."""

@@ -48,3 +48,13 @@ class OpenBatch:
         self.place = place
         self.passes = 0
         self.has_trained = False
+
+    def pass_begins(self) -> None:
+        """Runs before a backward pass."""
+        self.passes += bool(self.place)
+
+    def pass_ends(self) -> bool:
+        """Runs after a backward pass. Returns whether a known batch has had its first."""
+        is_first = bool(self.place) and not self.has_trained
+        self.has_trained = True
+        return is_first

@@ -10,6 +10,7 @@ calls for one step come in this order:
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from threading import current_thread, main_thread
 from typing import Any
 
@@ -51,21 +52,21 @@ class PartListener:
         return False
 
 
+@dataclass
 class TrainingRecord:
     """What lasts for one training. A script may run several, one after the other.
 
-    Attributes:
+    Args:
         graphs: reads the training's losses.
         carried: watches for a hidden state that the model carries from batch to batch.
         began_at: the time at which the script got its first part; 0 until then.
         first_gradient_at: the time at which the first step's last backward pass ended; else 0.
     """
 
-    def __init__(self) -> None:
-        self.graphs = LossGraphs()
-        self.carried = CarriedStateWatch()
-        self.began_at = 0.0
-        self.first_gradient_at = 0.0
+    graphs: LossGraphs = field(default_factory=LossGraphs)
+    carried: CarriedStateWatch = field(default_factory=CarriedStateWatch)
+    began_at: float = 0.0
+    first_gradient_at: float = 0.0
 
 
 class StepSplitter:
@@ -199,7 +200,7 @@ class StepSplitter:
         part = self.part
         if part.place != self.batch.place:  # The batch was a guess, or Accelerate has read ahead.
             self.batch = OpenBatch(part.place)
-        self.batch.passes += bool(part.place)
+        self.batch.pass_begins()
         if self.training.carried.is_relevant:
             self.training.carried.passes_end()
         loss_list = losses if isinstance(losses, list | tuple) else (losses,)
@@ -220,10 +221,7 @@ class StepSplitter:
 
     def backward_ended(self) -> None:
         """Records the end of a backward pass, and shares the loss if no gradient exchange does."""
-        batch = self.batch
-        if batch.place and not batch.has_trained:
-            batch.has_trained = True
-            self.trained_batches += 1
+        self.trained_batches += self.batch.pass_ends()
         passes_left = self.windows.window.passes_left
         if passes_left is not None:
             self._listener.mark_micro_batch()

@@ -99,8 +99,7 @@ class Meetings:
 
     def _meet_on_first_rank(self, stepper: Stepper, entries: dict[str, Any]) -> Any:
         """Returns the run's step counts and those of a state, which is added to `entries`."""
-        member = stepper.manager.member
-        member.why_alone = member.why_alone or self._data.step_sampler.cut.reason
+        stepper.manager.member.keep_steps_whole(self._data.step_sampler.cut.reason)
         catch_up = stepper.meet()
         if catch_up is None:
             return None

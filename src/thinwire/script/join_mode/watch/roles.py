@@ -20,6 +20,8 @@ import linecache
 import math
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from operator import length_hint
 from pathlib import Path
@@ -125,6 +127,58 @@ class LoaderRole:
     seen_batch_size: int = 0
     assigned_batches: int = 0
 
+    # What its library does with it.
+
+    def set_prepared(self, read_mode: ReadMode | None) -> None:
+        """Records that Accelerate has prepared it, and how the ranks read it if that is special."""
+        self.prefetches_last_batch = True
+        self.read_mode = read_mode or self.read_mode
+
+    def set_group_size(self, samples: int) -> None:
+        """Records how many samples of a batch belong together."""
+        self.group_size = samples
+
+    def set_assigned_batches(self, batches: int) -> None:
+        """Records how many batches its last sweep has yielded, if windows were split; else 0."""
+        self.assigned_batches = batches
+
+    # What its sweeps have shown.
+
+    def set_split(self, is_split: bool) -> None:
+        """Records whether it is split. A split loader keeps its length, even if it trains."""
+        self.is_split = is_split
+        if is_split:
+            self.unverified_lengths.clear()
+
+    def set_seen_batch_size(self, samples: int) -> None:
+        """Records the size of its batch sampler's first batches."""
+        self.seen_batch_size = samples
+
+    def set_repeats(self, repeats: int) -> None:
+        """Records how often its stream repeats each batch."""
+        self.repeats = repeats
+
+    def batch_is_read(self, sweep: tuple[CallStack, EventCounts] | None) -> None:
+        """Records a batch. `sweep` is the value of `single_batch_sweep`."""
+        self.is_read = True
+        self.single_batch_sweep = sweep
+
+    # The lengths that the script has got.
+
+    def computes_own_length(self) -> None:
+        """Records that its class computes its length without torch's `__len__`."""
+        self.has_own_length = True
+
+    def sharded_length_is_given(self, batches: int, is_relied_on: bool) -> None:
+        """Records a sharded length, and whether the script may count its batches by it."""
+        self.sharded_length = batches
+        if is_relied_on:
+            self.told_length = batches
+
+    def full_length_is_given(self, steps: int) -> None:
+        """Records that the running line gets its full length, before it is known to be split."""
+        self.unverified_lengths[stack_of_script()] = False, steps
+
 
 class LoaderRoles:
     """Keeps the roles of this process's loaders, and guesses which of them feed training.
@@ -215,6 +269,15 @@ class LoaderRoles:
         role.accumulates = max(1, accumulates)
         if role.declared:
             self.newest_declared = role
+
+    @contextmanager
+    def declaring(self, accumulates: int) -> Iterator[None]:
+        """Declares each loader that a block measures or iterates as a trainer's training loader."""
+        self.declared_accumulation = accumulates
+        try:
+            yield
+        finally:
+            self.declared_accumulation = 0
 
     def declared_loaders(self) -> list[Any]:
         """Returns the declared training loaders that have yielded a batch."""

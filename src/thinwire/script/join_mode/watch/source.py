@@ -71,6 +71,10 @@ class SourceReader:
         self._read_from: object = None
         self._batches: Iterator[Any] | None = None
 
+    def use_rng(self, state: IsolatedRNGState | None) -> None:
+        """Sets `rng_state`."""
+        self.rng_state = state
+
     def rng_context(self) -> AbstractContextManager[None]:
         """Returns a context in which the global RNGs hold the source's state."""
         return nullcontext() if self.rng_state is None else self.rng_state.active()

@@ -132,7 +132,7 @@ class LoopWindows:
         if accumulates and data.splitter.policy.must_be_exact and not self._why_no_window:
             self._why_no_window = why_loop_looks(has_whole_batches=True)
         first_call = self._calls
-        role.assigned_batches = 0
+        role.set_assigned_batches(0)
         for batch in source:
             if accumulates and not self._why_no_window and (cut := find_cut()) is not None:
                 window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
@@ -145,7 +145,7 @@ class LoopWindows:
                 calls = self._calls
                 yield batch
                 accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
-        role.assigned_batches = 0 if self._why_no_window else self._calls - first_call
+        role.set_assigned_batches(0 if self._why_no_window else self._calls - first_call)
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
         """Reads the step's remaining micro-batches into `batches`, up to the end of the epoch."""
