@@ -2,6 +2,7 @@
 
 import torch
 from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire.sync.state.drift import BUFFERS_DIFFER, FrozenWeights, drift_in, make_drift_check
 
@@ -17,7 +18,7 @@ def fault_after(*changes) -> str:
         layer = frozen_layer()
         frozen = FrozenWeights(layer.parameters())
         change(layer.weight.data)
-        checks[machine] = make_drift_check(64, 0, [torch.ones(4)], frozen.changed())
+        checks[machine] = make_drift_check(64, 0, [torch.ones(4)], frozen.samples_if_changed())
     return drift_in(checks).fault
 
 
@@ -34,6 +35,14 @@ def test_rounding_training_and_offloading_are_no_change() -> None:
     frozen = FrozenWeights(layer.parameters())
     layer.weight.data = layer.weight.data.bfloat16()
     layer.bias.requires_grad_().data.add_(1)
-    assert frozen.changed() == []
+    assert frozen.samples_if_changed() == []
     layer.weight.data = torch.empty(0)
-    assert frozen.changed() == []
+    assert frozen.samples_if_changed() == []
+
+
+def test_what_another_optimizer_trains_in_turn_is_no_change() -> None:
+    layer = frozen_layer()
+    frozen = FrozenWeights(layer.parameters())
+    layer.weight.data.add_(1)
+    assert len(frozen.samples_if_changed()) == 2
+    assert frozen.samples_if_changed(WeakIdKeyDictionary({layer.weight: True})) == []

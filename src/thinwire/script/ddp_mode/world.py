@@ -249,8 +249,7 @@ class SharedWorld(World):
         backups = [p.detach().to(host.CPU, copy=True) for p in params]
         checks = []
         if first.peers.guard is not None:
-            board = RankBoard(first.peers)
-            follower.saves.compare_on(board)
+            follower.saves.compare_on(board := RankBoard(first.peers))
             resumes = saved is not None or steps_taken(optimizer) > 0
             checks = post_checks(board, optimizer_index, optimizer, models, resumes)
         with trainable_as_saved(optimizer, part, saved):

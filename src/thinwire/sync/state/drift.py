@@ -12,7 +12,7 @@ changed its model by something that only one machine has, such as its samples.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -83,18 +83,21 @@ class FrozenWeights:
         self._params = _spread(frozen, MAX_BUFFERS)
         self._first_samples = [_sample(p, SAMPLE_ENTRIES) for p in self._params]
 
-    def changed(self) -> list[Tensor]:
-        """Returns a sample of all that have changed, as one tensor to compare like a buffer."""
-        pairs = []
+    def samples_if_changed(self, trained: Container[Tensor] = ()) -> list[Tensor]:
+        """Returns a sample of each parameter, to compare like buffers; none if all are unchanged.
+
+        `trained` has the parameters that some optimizer has trained meanwhile, as in a GAN.
+        """
+        samples = []
+        excesses = []
         for p, first in zip(self._params, self._first_samples, strict=True):
-            # It may train by now, or may have been offloaded.
-            if not p.requires_grad and _is_plain_float(p):
-                sample = _sample(p, SAMPLE_ENTRIES).to(first.device)
-                pairs += [(first, sample)] if sample.shape == first.shape else []
-        excesses = [(now - first).norm() - FROZEN_TOLERANCE * first.norm() for first, now in pairs]
-        pairs_with_excess = zip(pairs, entries_of([e[None] for e in excesses]), strict=True)
-        changed = [now for (_, now), excess in pairs_with_excess if excess > 0]
-        return [torch.cat([each.to(changed[0].device) for each in changed])] if changed else []
+            if p.requires_grad or p in trained or not _is_plain_float(p):
+                continue
+            sample = _sample(p, SAMPLE_ENTRIES).to(first.device)
+            if sample.shape == first.shape:  # An offloaded parameter may have left a placeholder.
+                samples.append(sample)
+                excesses.append(((sample - first).norm() - FROZEN_TOLERANCE * first.norm())[None])
+        return samples if any(excess > 0 for excess in entries_of(excesses)) else []
 
 
 def _is_plain_float(p: Tensor) -> bool:

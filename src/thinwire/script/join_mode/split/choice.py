@@ -200,7 +200,7 @@ class SplitChoice:
     def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
         """Chooses the split at the model, if the loop with this call stack looks at its batch."""
         cuts_samples = cut.unit == "sample"
-        self._at_model.expect_calls(are_checked=cuts_samples)
+        self._at_model.sweep_begins(cut)
         if cut.reason or self._at_model.why_needed:
             return
         if role.declared:
@@ -269,7 +269,8 @@ class SplitChoice:
         if cuts_samples and refusal and refusal.couples_rows and not self.needs_steady_rows:
             at_model.need(refusal.reason)
         reason = at_model.why_needed
-        at_model.first_step_ends(self._policy.can_split_at_model and model_cut is not None)
+        if not (reason and self._policy.can_split_at_model and model_cut is not None):
+            at_model.stop()
         if not reason:
             return
         if at_model.why_needed and model_cut is not None:

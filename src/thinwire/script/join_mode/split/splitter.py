@@ -212,7 +212,8 @@ class StepSplitter:
         self._reads.pass_begins(graph)
         split = self.choice.split
         is_cut = split is self.choice.training.in_loader
-        if is_cut and part.shape is not None:
+        # The first batch of a later training may precede its cut, and must be probed, too.
+        if part.shape is not None and (is_cut or split is self.windows):
             self.choice.check_loss(loss, graph, part.shape)
         weighing = split.weigh(graph, part, step, counts=is_cut and not self.is_idle)
         step.add_pass(weighing.divisor)

@@ -34,7 +34,7 @@ class ScriptCaller:
             return weights, []
         trained = self._replica.trained[optimizer]
         buffers = compared_buffers(trained.buffers().values(), trained.statistics())
-        return weights, [*buffers, *trained.frozen.changed()]
+        return weights, [*buffers, *self._replica.frozen_samples(trained)]
 
     def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
         trained = self._replica.trained[optimizer]

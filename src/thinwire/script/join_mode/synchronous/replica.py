@@ -366,6 +366,10 @@ class ScriptReplica:
         unique = {id(t): (name, t) for name, t in (self._weights(trained) | buffers).items()}
         return dict(unique.values())
 
+    def frozen_samples(self, trained: Trained) -> list[Tensor]:
+        """Returns samples of the parameters that no optimizer trains, if the script writes any."""
+        return trained.frozen.samples_if_changed(self._has_trained)
+
     def _weights(self, trained: Trained) -> dict[str, Tensor]:
         """Returns the parameters that train, or have trained before."""
         self.note_trained(trained)

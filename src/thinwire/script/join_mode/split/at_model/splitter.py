@@ -67,8 +67,8 @@ class ModelSplit(Split):
     """Splits the calls of one process's models, once `need` has said why the loader's split fails.
 
     It watches the models from the creation of their optimizer. In the first step all calls stay
-    whole, and each kind of call is checked. `first_step_ends` then stops the watching, unless the
-    steps are split at the model.
+    whole, and each kind of call is checked. `stop` is then called, unless the steps are split at
+    the model.
 
     Args:
         step_sampler: has the run's plans.
@@ -125,9 +125,11 @@ class ModelSplit(Split):
         if module in self._watchers:
             self.watch([compiled], self._count_steps)
 
-    def expect_calls(self, are_checked: bool) -> None:
-        """Says whether calls are checked even without `need`: whole micro-batches need no check."""
-        self._checks_calls = are_checked
+    def sweep_begins(self, cut: Cut) -> None:
+        """Checks the following calls if the loader's samples could be divided."""
+        self._checks_calls = cut.unit == "sample"
+        if cut.unit == "micro-batch":  # An earlier training's reason would divide them twice.
+            self.why_needed = ""
 
     def need(self, reason: str) -> None:
         """Splits at the model from now on. The first reason given is kept."""
@@ -135,13 +137,11 @@ class ModelSplit(Split):
         for watcher in self._watchers.values():
             watcher.start()
 
-    def first_step_ends(self, is_possible: bool) -> None:
-        """Stops watching, unless the split at the model is needed, and the run can have it."""
-        if not is_possible:
-            self.why_needed = ""
-        if not self.why_needed:
-            for watcher in self._watchers.values():
-                watcher.stop()
+    def stop(self) -> None:
+        """Leaves all calls whole, and stops watching them until `watch` or `need` is called."""
+        self.why_needed = ""
+        for watcher in self._watchers.values():
+            watcher.stop()
 
     # A call.
 
