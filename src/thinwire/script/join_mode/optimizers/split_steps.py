@@ -28,6 +28,7 @@ from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.runtime.forecaster import Elapsed
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
 from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.data.records import SampleRecord
 from thinwire.script.join_mode.split.step import StepTotal
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
@@ -42,6 +43,36 @@ SAVES_NO_TIME = (
     "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
     "counts epochs, a new run with %s ends sooner; otherwise take fewer, larger steps"
 )
+
+
+class _NextUpdate:
+    """Sums up the steps of this machine's next update.
+
+    Attributes:
+        weight: the total weight of the steps.
+        idle_steps: the number of steps whose samples other machines have covered.
+        trained_samples: the count of trained samples at the end of the last step.
+    """
+
+    def __init__(self) -> None:
+        self.weight: float | Tensor = 0
+        self.idle_steps = 0
+        self.trained_samples = 0
+
+    def add_step(self, total: StepTotal, samples: SampleRecord, is_idle: bool) -> None:
+        """Adds a step's weight; for an idle step, takes its samples back instead."""
+        if is_idle:
+            self.idle_steps += 1
+            samples.rewind(self.trained_samples)
+        else:
+            self.weight = self.weight + total.weight
+        self.trained_samples = samples.trained
+
+    def make_idle(self) -> None:
+        """Counts the steps so far as idle."""
+        if self.weight:
+            self.idle_steps += 1
+        self.weight = 0
 
 
 class SplitSteps:
@@ -74,10 +105,8 @@ class SplitSteps:
         self._ended_at = self._began_at
         self._counts = data.activity.counts
         self.parts_per_step = 1
-        self._weight: float | Tensor = 0
+        self._update = _NextUpdate()
         self._base = protocol.state.base
-        self._idle_steps = 0
-        self._trained_samples = 0
         self._steps_alone = splitter.whole_steps.steps_alone
         self._steps = self._steps_alone
         self._whole_steps = 0
@@ -118,7 +147,8 @@ class SplitSteps:
         )
         if data.division.splits_steps:
             total = self._splitter.finish_step()
-            self._add_to_update(total)
+            self.parts_per_step = total.parts
+            self._update.add_step(total, data.samples, self.is_idle)
             plan = data.step_sampler.valid_plan(total.plan)
             step = step._replace(fraction=total.fraction, plan=plan.number)
             self._check(step, plan)
@@ -130,18 +160,9 @@ class SplitSteps:
         """Discards the parts and time of a step that the script ran through without training."""
         self._counts = self._data.activity.counts
         self._splitter.finish_step()
-        self._data.samples.rewind(self._trained_samples)
+        self._data.samples.rewind(self._update.trained_samples)
         self.timer.step_begins()
         self._speed_up.is_alone()
-
-    def _add_to_update(self, total: StepTotal) -> None:
-        self.parts_per_step = total.parts
-        if self.is_idle:
-            self._idle_steps += 1
-            self._data.samples.rewind(self._trained_samples)
-        else:
-            self._weight = self._weight + total.weight
-        self._trained_samples = self._data.samples.trained
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
         """Warns if many steps in a row stay whole although several machines have a share."""
@@ -158,12 +179,10 @@ class SplitSteps:
 
     def take_update_info(self) -> UpdateInfo:
         """Returns the weight and the idle flag of the update for the steps since the last call."""
-        weight = round(float(self._weight))
+        weight = round(float(self._update.weight))
         lacks_share = self._data.machine not in self._data.division.plans[-1].active_machines
-        is_idle = not weight and (self._idle_steps > 0 or lacks_share)
-        self._weight = 0
-        self._idle_steps = 0
-        self._trained_samples = 0
+        is_idle = not weight and (self._update.idle_steps > 0 or lacks_share)
+        self._update = _NextUpdate()
         # Without any weight, all updates of the round would count equally.
         return UpdateInfo(max(1, weight), is_idle)
 
@@ -213,9 +232,7 @@ class SplitSteps:
         if state.base != self._base:  # One machine's whole model has replaced the run's.
             # The model that has replaced this machine's model already includes the steps that were
             # taken during that round.
-            if self._weight:
-                self._idle_steps += 1
-            self._weight = 0
+            self._update.make_idle()
             with self._rounds.worker.moving():
                 self._rounds.worker.write_agreed()
         self._base = state.base
