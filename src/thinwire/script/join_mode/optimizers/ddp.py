@@ -26,6 +26,7 @@ from thinwire.base.private_apis.torch import (
 )
 from thinwire.errors import ConfigError
 from thinwire.script.follower import ScriptFollower
+from thinwire.script.join_mode.optimizers.join_block import BlockState
 from thinwire.script.join_mode.optimizers.state import StateInStore
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.wrapped import WrappedModel
@@ -74,8 +75,8 @@ class DDPTracker:
         """Connects an optimizer's new rounds to the wrappers of its models."""
         wrappers = [model for model in rounds.models if isinstance(model, Wrapper)]
         rounds.compare_with([hook for wrapper in wrappers for hook in comm_hooks(wrapper)])
-        keeper = cast(StateInStore, rounds.state_keeper)
-        keeper.in_block = any(wrapper in self.in_block for wrapper in wrappers)
+        if any(wrapper in self.in_block for wrapper in wrappers):
+            cast(StateInStore, rounds.state_keeper).block.begin_inside()
         rounds.after_inner_step.append(partial(self._after_step, rounds, wrappers))
         trained = self.follower.wrapped_models(rounds.inner)
         if trained:
@@ -166,7 +167,7 @@ class MachineJoinHook(BlockHook):
         self._wrappers.in_block.add(ddp)
         self._steps_at_entry = {rounds: rounds.script_steps for rounds in follower.rounds}
         for keeper in self._keepers():
-            keeper.begin_block()
+            keeper.block.enter()
         if any(hasattr(hook, "zero") for hook in hooks):
             return  # The hook of ZeroRedundancyOptimizer steps on a rank without inputs, too.
         group = ddp.process_group
@@ -181,7 +182,7 @@ class MachineJoinHook(BlockHook):
         self._wrappers.in_block.discard(self.ddp)
         if failed:
             for keeper in self._keepers():
-                keeper.in_block = False
+                keeper.block.leave()
         else:
             self._wrappers.follower.end_manual_steps()
         if block := block_of(self.ddp):
@@ -222,6 +223,6 @@ class MachineJoinHook(BlockHook):
         ]
         for keeper in keepers:
             # With several optimizers, it is unknown in whose round the other machines are waiting.
-            if keeper.in_block and len(involved) == 1:
-                keeper.end_block()
-            keeper.in_block = False
+            if keeper.block.state is not BlockState.OUTSIDE and len(involved) == 1:
+                keeper.wait_for_other_blocks()
+            keeper.block.leave()

@@ -6,8 +6,7 @@ the steps that it has missed, without training. Otherwise it trains on its own b
 learning rates of the most advanced machine. When that machine has finished, the script keeps the
 final model unchanged.
 
-The *most advanced* machine is the one with the highest step count in a round. A *block* is a
-`with model.join():` block of DDP, in which ranks may have uneven inputs. A *round* is the
+The *most advanced* machine is the one with the highest step count in a round. A *round* is the
 exchange of updates after some local steps. Each machine sends *metadata* with its update, and all
 derive the same *run state* from it. A *phase* begins whenever the rounds restart.
 """
@@ -15,20 +14,18 @@ derive the same *run state* from it. A *phase* begins whenever the rounds restar
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from fractions import Fraction
 from functools import partial
-from math import inf, sqrt
+from math import sqrt
 from threading import current_thread, main_thread
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
-from thinwire.base.private_apis.torch import default_store, is_capturing
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.coordination.state.phases import Phase
@@ -36,20 +33,19 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.join_protocol.state.run_state import Metadata, MostAdvanced, goes_further
 from thinwire.local_steps.store_rounds.metadata import (
-    BLOCK_ENDED,
     IN_BLOCK,
     RoundMetadata,
     ScriptProgress,
     UpdateInfo,
 )
-from thinwire.local_steps.worker.held import params_of, steps_taken, training_in
-from thinwire.local_steps.worker.site import local
-from thinwire.script.ending import all_agree
+from thinwire.local_steps.worker.held import params_of, steps_taken
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.data_checks import DataChecks
 from thinwire.script.join_mode.optimizers.handover import Handover
+from thinwire.script.join_mode.optimizers.join_block import BlockState, JoinBlock
+from thinwire.script.join_mode.optimizers.rates import LearningRates
 from thinwire.script.join_mode.optimizers.step_counter import StepCounter
 from thinwire.script.loads import ROUNDS_STATE_KEY, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
@@ -61,12 +57,6 @@ RUN = "run_of_script"
 IN_DATA = "position_in_data"
 SPEED = "speed_of_machine"
 """The keys that are added to a checkpoint, besides `SCRIPT_STEPS_KEY`."""
-MIN_STEPS_BETWEEN_REPLACEMENTS = 64
-"""If a script replaces its weights again within this many steps, that is part of its training."""
-LOCAL_RANKS_TIMEOUT = 30.0
-"""Seconds for which a rank whose weights were replaced waits for the others of its machine."""
-Rates = Sequence[Any]
-"""The learning rate of each parameter group, or None for a group without one."""
 
 
 def with_position(
@@ -87,6 +77,22 @@ def with_position(
     return {**state, ROUNDS_STATE_KEY: fields} if steps else state
 
 
+class AppliedRound(NamedTuple):
+    """A copy of fields of the run state, which an overlapped round may change at any step.
+
+    Attributes:
+        is_alone: whether the round ran without the store.
+        was_cut_off: whether the machine is alone because of a failure.
+        next_phase: the phase to which other machines have moved on.
+        data_error: why this machine must stop training; "" if nothing is wrong with its data.
+    """
+
+    is_alone: bool
+    was_cut_off: bool
+    next_phase: Phase | None
+    data_error: str
+
+
 class StateInStore(StateKeeper):
     """Publishes this script's progress in round metadata, and follows the most advanced machine.
 
@@ -99,26 +105,22 @@ class StateInStore(StateKeeper):
         script_steps: the script's step count, including the steps before a loaded checkpoint.
         data: the objects that follow the script's data.
         sample_counts: this process's counts of samples.
+        report_step: called with `rounds` after each optimizer step, before any round.
         rounds: the optimizer's rounds, which have just received the global model.
 
     Attributes:
-        most_advanced: the most advanced machine, as of the last round.
-        is_alone: whether the last round ran without the store.
-        was_cut_off: whether the machine is alone because of a failure.
         phase: the run's current phase.
-        next_phase: the phase to which other machines have moved on, as of the last round.
         origin: distinguishes this run's checkpoints from those of other runs; "" if unknown.
-        replaced_at: the step before which the script last replaced the weights.
-        in_block: whether the script is inside a `join()` block.
+        most_advanced: the most advanced machine, as of the last round.
+        last_round: what else the last round has shown.
+        block: which machines are inside a `join()` block of DDP.
         checks: compares this machine's data with the other machines'.
         step_counter: converts this machine's steps to steps of the fastest machine.
-        on_step: callbacks that run after each optimizer step, before any round.
-        changes_phase: whether these rounds end only so that a new phase can start.
-        has_phases: False if the rounds cannot be restarted, as inside a DeepSpeed engine.
+        is_interrupted: whether these rounds end while the training continues.
     """
 
     shares_guesses = True
-    changes_phase = False
+    last_round: AppliedRound
 
     def __init__(
         self,
@@ -126,38 +128,29 @@ class StateInStore(StateKeeper):
         script_steps: int,
         data: MachineData,
         sample_counts: SampleCounts,
+        report_step: Callable[[ScriptRounds], None],
         rounds: ScriptRounds,
     ) -> None:
         self._rounds = rounds
         self._protocol = protocol
-        self.has_phases = True
-        self.phase = protocol.phase
         self._data = data
+        self._report_step = report_step
+        self.phase = protocol.phase
+        self.is_interrupted = False
+        self.has_closing_rounds = not rounds.worker.settings.timed
+        self.block = JoinBlock()
         self.checks = DataChecks(data, sample_counts, rounds)
         protocol.on_metadata.append(self._check_data)
-        self._data_error = ""
-        self.has_closing_rounds = not rounds.worker.settings.timed
-        self.step_counter = StepCounter(data, protocol, rounds)
-        # Whether this script's learning rates keep up with the most advanced machine's.
-        self._has_own_schedule = True
-        self.on_step: list[Callable[[], None]] = []
-        # The `block` of each other machine that has one; None until a round has shown them.
-        self._blocks: list[int] | None = None
-        rounds.script_steps = self._initial_steps = script_steps
+        self.step_counter = StepCounter(data, protocol, rounds, self.block)
+        self._rates = LearningRates(rounds.inner)
+        rounds.script_steps = script_steps
         self._position = protocol.position_of(rounds.runner, script_steps)
         self.earlier_steps = self._position.earlier_steps
-        self.replaced_at = -inf
-        self._trained_ids = set(map(id, training_in(rounds.inner)))
         self.most_advanced: MostAdvanced | None = None
-        self.next_phase: Phase | None = None
         self._was_behind = False
-        self.in_block = False
-        self._waits_in_block = False
-        # The script's own rate for each group, while a step runs with other rates.
-        self._saved_rates: list[tuple[dict[str, Any], Any]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
-        rounds.cycle.on_abandoned.append(self._restore_rates)
+        rounds.cycle.on_abandoned.append(self._rates.restore)
         rounds.runner.on_applied.append(lambda _: self._apply_run_state())
         unsent = rounds.worker.unsent
         unsent.lacks = partial(_lacked_unless_behind, weakref.ref(self), unsent.lacks)
@@ -278,8 +271,8 @@ class StateInStore(StateKeeper):
     def _epoch_mark(self) -> list[int]:
         """Returns the value of `ScriptProgress.epoch` for this machine."""
         data = self._data
-        if self.in_block:  # Ranks without inputs could not take part in a closing round.
-            return []
+        if self.block.state is not BlockState.OUTSIDE:
+            return []  # Ranks without inputs could not take part in a closing round.
         mark = [self._epoch_began_at, self._rounds.runner.position]
         if data.activity.has_loader and data.shards_all_loaders:
             # With accumulation, machines of unequal speed round an epoch's steps differently.
@@ -323,63 +316,18 @@ class StateInStore(StateKeeper):
             self._rounds.runner.finish_begun()
             self._protocol.script_saves()
 
-    # A changed model.
+    def interrupt(self) -> None:
+        """Records that these rounds are about to end, although the training continues."""
+        self.is_interrupted = True
+        if (summary := self._rounds.worker.summary) is not None:
+            summary.what = "a phase"
+            summary.forget_start()  # Avoids the warning about a short run.
 
     def trainable(self) -> AbstractContextManager[None]:
         """Unfreezes all tensors of the rounds, which still send the residual of a frozen tensor."""
         return requires_grad_inverted(
             [p for _, p in self._rounds.worker.named if not p.requires_grad]
         )
-
-    def began_to_train(self) -> bool:
-        """Returns whether the optimizer has begun to train a new tensor since the last call."""
-        known_count = len(self._trained_ids)
-        self._trained_ids.update(map(id, training_in(self._rounds.inner)))
-        return len(self._trained_ids) > known_count
-
-    def were_replaced(self) -> bool:
-        """Returns whether the script has replaced the weights on all ranks of this machine.
-
-        As compressed updates, such weights would take dozens of rounds to reach the other machines.
-        """
-        rounds = self._rounds
-        step = rounds.script_steps
-        model = rounds.global_model_state.model
-        worker = rounds.worker
-        if step <= self._initial_steps + 1 and not model.was_loaded:
-            # The script may write after every step, for example to clip. Only later steps show it.
-            return False
-        # A write through `.data` does not bump the version counter, so only comparing values would
-        # show it. But on a GPU each comparison synchronizes.
-        is_suspected = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(
-            rounds
-        )
-        is_on_cpu = worker.named[0][1].device.type == "cpu"
-        may_be_written = is_on_cpu and not rounds.global_model_state.is_untouched()
-        if not (is_suspected or may_be_written) or is_capturing():
-            return False
-        rounds.evaluation.put_back()
-        if not model.continues_from_other_weights() or self._holds_global_model():
-            return False
-        # The weights were replaced. That counts only if it is rare, and all ranks have done it.
-        previous = self.replaced_at
-        self.replaced_at = max(previous, step)
-        if step - previous < MIN_STEPS_BETWEEN_REPLACEMENTS:
-            return False
-        key = f"thinwire/replaced/{self.phase.optimizer}/{step}"
-        size = worker.site.size
-        if size > 1 and not all_agree(default_store(), key, size, True, LOCAL_RANKS_TIMEOUT):
-            self.replaced_at = inf  # So that this rank waits for the others only once.
-            return False
-        if step <= self.phase.step or (self.most_advanced and step < self.most_advanced.step):
-            rounds.revert_to_global_model()  # The run has passed this point of the script.
-            return False
-        return True
-
-    def _holds_global_model(self) -> bool:
-        reads = self._rounds.global_model_state.reads
-        pairs = ((reads.of(p), p.detach()) for _, p in self._rounds.worker.named)
-        return all(shared is None or torch.equal(local(shared), local(p)) for shared, p in pairs)
 
     # Round metadata and run state.
 
@@ -396,7 +344,7 @@ class StateInStore(StateKeeper):
         script = ScriptProgress(
             step=rounds.script_steps,
             rates=[None if group.get("lr") is None else float(group["lr"]) for group in groups],
-            block=self._block_state(),
+            block=self.block.state.value,
             epoch=self._epoch_mark() if rounds.has_epochs else [],
             saved=self.read_after_epoch,
         )
@@ -421,12 +369,6 @@ class StateInStore(StateKeeper):
         # This runs on the first rank alone, and perhaps in a round's thread.
         self._protocol.state.data_error = self.checks.error
 
-    def _block_state(self) -> int:
-        """Returns the value of `ScriptProgress.block` for this machine."""
-        if self._waits_in_block:
-            return BLOCK_ENDED
-        return IN_BLOCK if self.in_block else 0
-
     def _apply_run_state(self) -> None:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""
         state = self._protocol.state
@@ -436,24 +378,21 @@ class StateInStore(StateKeeper):
         before = self.most_advanced
         most_advanced = state.most_advanced
         if most_advanced is not None and most_advanced != before:
-            # The script's rates keep up if they lie between the run's in the last two rounds.
             earlier = before.rates if before else [0.0] * len(most_advanced.rates)
-            self._has_own_schedule = _lie_between(
-                self._protocol.metadata.script.rates, earlier, most_advanced.rates
-            )
+            self._rates.compare(self._protocol.metadata.script.rates, earlier, most_advanced.rates)
         self.most_advanced = most_advanced
         self._shares_epochs = state.shares_epochs
-        self._data_error = state.data_error
-        self.is_alone = state.is_alone
-        self.was_cut_off = state.was_cut_off
+        next_phase = state.next_phase
+        self.last_round = AppliedRound(
+            state.is_alone, state.was_cut_off, next_phase, state.data_error
+        )
         self._position.correct()
         self.step_counter.apply_run_state()
-        self.next_phase = state.next_phase
-        self._blocks = state.join_blocks
+        self.block.record_others(state.join_blocks)
         self.checks.record_absent_machines(state.away)
-        if not self.next_phase:
+        if not next_phase:
             self.checks.warn_of_finished_machines(state.finished_earlier)
-        ends_now = state.has_ended and not (self.run_has_ended or self.next_phase)
+        ends_now = state.has_ended and not (self.run_has_ended or next_phase)
         self.run_has_ended = state.has_ended
         is_behind = most_advanced is not None and most_advanced.step > rounds.script_steps
         if ends_now and most_advanced and is_behind and rounds.worker.members.is_first:
@@ -465,25 +404,22 @@ class StateInStore(StateKeeper):
                 rounds.script_steps,
             )  # fmt: skip
 
-    def begin_block(self) -> None:
-        """Records that the script enters a `join()` block."""
-        self.in_block = True
-        self.step_counter.in_block = True
-        self._blocks = None
-
-    def end_block(self) -> None:
+    def wait_for_other_blocks(self) -> None:
         """Takes part in rounds until the `join()` blocks of all other machines have ended."""
+        block = self.block
         # With [] no other machine is in a block. With None a round must show whether one is.
-        if self._data.machines > 1 and self._blocks != []:
-            self._waits_in_block = True
-            while self._waits_in_block:
-                self._rounds.sync()
-                is_stopping = self._protocol.state.is_stopping
-                continues = not (self.run_has_ended or self.next_phase or is_stopping)
-                self._waits_in_block = continues and IN_BLOCK in (self._blocks or ())
-            if self.most_advanced is not None and self._blocks and not self._was_behind:
-                # As under DDP, the steps of the other machines count too.
-                self._rounds.script_steps = self.most_advanced.step
+        if self._data.machines <= 1 or block.others == []:
+            return
+        block.run_out_of_inputs()
+        while True:
+            self._rounds.sync()
+            is_stopping = self._protocol.state.is_stopping
+            ends = self.run_has_ended or self.last_round.next_phase or is_stopping
+            if ends or IN_BLOCK not in (block.others or ()):
+                break
+        if self.most_advanced is not None and block.others and not self._was_behind:
+            # As under DDP, the steps of the other machines count too.
+            self._rounds.script_steps = self.most_advanced.step
 
     # A script that is behind the run.
 
@@ -493,29 +429,40 @@ class StateInStore(StateKeeper):
         Raises:
             ConfigError: a round has shown that the machines train on the same samples.
         """
-        if self._data_error:
-            raise ConfigError(self._data_error)
+        if self.last_round.data_error:
+            raise ConfigError(self.last_round.data_error)
         data = self._data
         self.is_fast_forwarding = (
             data.division.splits_steps and data.activity.fit is None and self.steps_behind > 0
         )
-        if self.is_fast_forwarding and not self._saved_rates:
+        rates = self._rates
+        if self.is_fast_forwarding and not rates.saved:
             self._shrink_gradients()
-        if (self.is_fast_forwarding or self.step_counter.is_idle) and not self._saved_rates:
+        if (self.is_fast_forwarding or self.step_counter.is_idle) and not rates.saved:
             # The weights do not change, and a new optimizer's state warms up for later steps.
-            self._set_rates([0.0] * len(self._rounds.inner.param_groups))
-        most_advanced = self.most_advanced
+            rates.override([0.0] * len(self._rounds.inner.param_groups))
+        if self.most_advanced is not None and not rates.saved:
+            self._follow_rates_of(self.most_advanced)
+
+    def _follow_rates_of(self, most_advanced: MostAdvanced) -> None:
+        """Gives the step the most advanced machine's rates, unless the script's own keep up."""
+        rounds = self._rounds
+        is_trailing = self._is_trailing
         # The run's rate is as of the last round, so a schedule that keeps up with it is better.
-        keeps_own = self._has_own_schedule if self._is_trailing else not self.is_behind
-        if most_advanced is None or keeps_own or self._saved_rates:
+        has_caught_up = rounds.script_steps >= most_advanced.step
+        keeps_own = self._rates.keeps_up if is_trailing else has_caught_up
+        if keeps_own:
             return
-        if most_advanced.step == self._rounds.script_steps and not self._is_trailing:
-            return
-        is_newly_behind = not (self._was_behind or self.run_has_ended)
+        is_newly_behind = not (self._was_behind or self.run_has_ended or is_trailing)
         self._was_behind = True
-        if is_newly_behind and self._rounds.worker.members.is_first and not self._is_trailing:
-            self._log_behind(most_advanced.step)
-        self._set_rates(most_advanced.rates)
+        is_first = rounds.worker.members.is_first
+        if is_newly_behind and is_first and not self._data.division.splits_steps:
+            LOG.info(
+                "%s: this script is at step %d, and the run at step %d. While it is behind, its "
+                "steps take the run's learning rate",
+                self._protocol.name, rounds.script_steps, most_advanced.step,
+            )  # fmt: skip
+        self._rates.override(most_advanced.rates)
 
     def _shrink_gradients(self) -> None:
         """Scales down the gradients of a tiny part of a batch to the noise level of a usual part.
@@ -529,43 +476,20 @@ class StateInStore(StateKeeper):
                 if p.grad is not None:
                     p.grad.detach().mul_(sqrt(ratio))  # Noise scales with 1 / sqrt(samples).
 
-    def _log_behind(self, run_step: int) -> None:
-        step = self._rounds.script_steps
-        name = self._protocol.name
-        text = f"{name}: this script is at step {step}, and the run at step {run_step}"
-        if not self._data.division.splits_steps:
-            LOG.info("%s. While it is behind, its steps take the run's learning rate", text)
-
     def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
         def run(*args: Any, **kwargs: Any) -> Any:
-            self._restore_rates()
+            self._rates.restore()
             result = closure(*args, **kwargs)
             self.step_begins()
             return result
 
-        return run if self._saved_rates else closure
-
-    def _set_rates(self, rates: Rates) -> None:
-        """Overrides the learning rates until `_restore_rates`."""
-        for group, rate in zip(self._rounds.inner.param_groups, rates, strict=False):
-            if rate is not None and (old_rate := group.get("lr")) is not None:
-                self._saved_rates.append((group, old_rate))
-                group["lr"] = (
-                    torch.full_like(old_rate, rate) if isinstance(old_rate, Tensor) else rate
-                )
-
-    def _restore_rates(self) -> None:
-        """Restores the optimizer's own rates, from which a scheduler may compute the next ones."""
-        while self._saved_rates:
-            group, rate = self._saved_rates.pop()
-            group["lr"] = rate
+        return run if self._rates.saved else closure
 
     def step_ends(self) -> None:
-        self._restore_rates()
+        self._rates.restore()
         rounds = self._rounds
         data = self._data
-        for call in self.on_step:
-            call()
+        self._report_step(rounds)
         if data.division.splits_steps and data.activity.fit is None:
             # Far behind the run, the loader yields the smallest possible part of each batch.
             data.step_sampler.follow_backlog(self.steps_behind)
@@ -588,17 +512,6 @@ class StateInStore(StateKeeper):
             # This script trains for longer than the one that has finished.
             self.run_has_ended = False
             self._protocol.state.has_ended = False
-
-
-def _lie_between(current: Rates, earlier: Rates, later: Rates) -> bool:
-    """Returns whether each current rate lies between the earlier and the later rate, within 1 %.
-
-    Example:
-        >>> _lie_between([0.5], [0.6], [0.4]), _lie_between([0.9], [0.6], [0.4])
-        (True, False)
-    """
-    triples = (rates for rates in zip(current, earlier, later, strict=False) if None not in rates)
-    return all(0.99 * min(a, b) <= rate <= 1.01 * max(a, b) for rate, a, b in triples)
 
 
 def _lacked_unless_behind(

@@ -39,6 +39,7 @@ from thinwire.script.join_mode.data.batch_size import (
 )
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import OpenSweep
+from thinwire.script.join_mode.optimizers.join_block import JoinBlock
 from thinwire.script.join_mode.optimizers.split_steps import SplitSteps
 from thinwire.script.join_mode.process.first_plan import cache_step_time
 from thinwire.script.join_mode.process.store import training_driver
@@ -69,16 +70,19 @@ class StepCounter:
         data: the objects that follow the script's data.
         protocol: the group that runs the rounds.
         rounds: the optimizer's rounds.
+        block: tracks the script's `join()` blocks.
 
     Attributes:
         last_step: the step at which a trainer has said that it ends, by its own count; else 0.
-        in_block: whether the script has been inside a `join()` block.
     """
 
-    def __init__(self, data: MachineData, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
+    def __init__(
+        self, data: MachineData, protocol: JoinProtocol, rounds: ScriptRounds, block: JoinBlock
+    ) -> None:
         self._data = data
         self._protocol = protocol
         self._rounds = rounds
+        self._block = block
         self._planning = Planning(
             protocol, rounds.runner, data.step_sampler, data.division.work, _store
         )
@@ -88,7 +92,6 @@ class StepCounter:
         # The step time is cached once a plan has proved wrong, and then at doubling intervals.
         self._next_cache_round = math.inf
         self.last_step = 0
-        self.in_block = False
         self._steps: tuple[int, ...] = ()  # The step ratio, indexed by machine.
         self._weights: StepWeights
         self._counted_in_epoch = 0
@@ -284,7 +287,7 @@ class StepCounter:
             return "The run has begun with split steps"
         if data.division.H:
             return "With a fixed H all machines take equally many steps, unless --speed is given"
-        if self.in_block or (self.counts_epochs and not data.shards_all_loaders):
+        if self._block.was_entered or (self.counts_epochs and not data.shards_all_loaders):
             return "Each machine reads all its data, unless --speed is given"
         if data.lengths.has_promised or sum(p.trains for p in data.sweeps.open_sweeps()) > 1:
             return "The script's epochs cannot change their length; the next run uses these speeds"

@@ -11,10 +11,12 @@ them, and `before_step` before each step with rounds. Rounds start in `_attach_n
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -31,10 +33,12 @@ from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProg
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
+from thinwire.script.checks.board import PostedCheck
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.in_step import Peers
 from thinwire.script.join_mode.data.records import OpenSweep
 from thinwire.script.join_mode.optimizers.ddp import DDPTracker, store_key
+from thinwire.script.join_mode.optimizers.model_changes import ModelChanges
 from thinwire.script.join_mode.optimizers.plain_steps import PlainSteps
 from thinwire.script.join_mode.optimizers.registry import (
     OptimizerRegistry,
@@ -107,6 +111,8 @@ class LocalStepping(Stepping):
         self._train_mode = train_mode
         self.why_local = why_local
         self._has_logged_local = False
+        # Only rounds that can restart have an entry.
+        self._changes: WeakKeyDictionary[ScriptRounds, ModelChanges] = WeakKeyDictionary()
         self._questions = RankQuestions(optimizer_registry, self)
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> None:
@@ -174,9 +180,14 @@ class LocalStepping(Stepping):
             )
 
     def _attach_newest(
-        self, optimizer: Optimizer, number: int, models: list[Any], was_alone: bool = False
-    ) -> StateInStore:
-        """Starts an optimizer's rounds in the run's newest phase, and returns their keeper.
+        self,
+        optimizer: Optimizer,
+        number: int,
+        models: list[Any],
+        was_alone: bool = False,
+        replaced_at: float = -inf,
+    ) -> Phase:
+        """Starts an optimizer's rounds in the run's newest phase, and returns that phase.
 
         Args:
             optimizer: the optimizer, which is about to step.
@@ -184,6 +195,7 @@ class LocalStepping(Stepping):
             models: the modules that hold the trained tensors. They are looked up again if the list
                 is empty, or if the phase trains other tensors than the optimizer does now.
             was_alone: whether the optimizer has just taken steps without rounds.
+            replaced_at: the step before which the script last replaced the weights.
         """
         params = params_of(optimizer)
         rank, size = own_ranks()
@@ -202,9 +214,10 @@ class LocalStepping(Stepping):
             if not models or phase.trained != trained_indices:
                 models = trained_models(optimizer)
             rounds = self.start_phase(models, optimizer, phase, was_alone)
+            self._changes[rounds] = ModelChanges(rounds, _keeper(rounds).phase, replaced_at)
         if not (rank or phase.number):
             _announce(phase)
-        return cast(StateInStore, rounds.state_keeper)
+        return _keeper(rounds).phase
 
     def start_phase(
         self,
@@ -216,6 +229,8 @@ class LocalStepping(Stepping):
     ) -> ScriptRounds:
         """Starts rounds with the other machines, for the tensors that an optimizer trains.
 
+        The rounds last until training ends, unless `_attach_newest` has started them.
+
         Args:
             models: the modules that hold the trained tensors.
             optimizer: the optimizer, which is about to step.
@@ -224,9 +239,54 @@ class LocalStepping(Stepping):
             may_pause: False if the rounds cannot end before the training does.
         """
         follower = self._follower
+        registry = self._optimizer_registry
+        rank, size = own_ranks()
+        protocol = self._new_protocol(phase, may_pause and _can_pause(optimizer))
+        script_steps = registry.steps_of(optimizer)
+        loaded = LOADED_STATES.pop(optimizer, {})
+        if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
+            log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
+        protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
+        # The run that the checkpoint comes from: "" if unknown, None without a checkpoint.
+        protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
+        protocol.origin_of_run = registry.origin_of(phase.optimizer)
+        protocol.state.is_alone = was_alone
+        # A model's buffers belong to the rounds of the first optimizer that trains it.
+        earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
+        has_buffers = not any(m in old.models for old in earlier for m in models)
+        site = dist.group.WORLD if size > 1 else None
+        guard = next((w.peers.guard for w in follower.wrapped_models(optimizer)), None)
+        if self._reporter is not None:
+            self._reporter.joins(protocol, script_steps, is_first=rank == 0)
+        checks = self._begin_training(models, optimizer, phase, script_steps) if rank == 0 else []
+        rounds = follower.start_rounds(
+            _trained_part(models, optimizer, has_buffers),
+            Peers(site, store_key(len(registry.numbers)), guard),
+            partial(
+                StateInStore,
+                protocol,
+                script_steps,
+                self._data,
+                registry.sample_counts,
+                self._stepped,
+            ),
+            group=protocol,
+            site=site,
+        )
+        registry.numbers.append(phase.optimizer)
+        self._check_start(rounds, checks, loaded)
+        if self._reporter is not None:
+            self._reporter.has_joined(protocol, rounds)
+        self._subscribe(rounds)
+        return rounds
+
+    def _new_protocol(self, phase: Phase, may_pause: bool) -> JoinProtocol:
+        """Returns the protocol of new rounds, and warns if the plan expects other ranks."""
         # This call waits for all machines. Otherwise a quick machine would train alone.
         shapes = self._data.division.shapes()
-        protocol = self._new_protocol(phase, may_pause and _can_pause(optimizer))
+        protocol = protocol_for(phase, self._data.division.plans)
+        protocol.may_pause = may_pause and self._reporter is not None
+        protocol.may_drop = self._may_drop_machines
         rank, size = own_ranks()
         planned_ranks = shapes[protocol.rank].ranks
         if planned_ranks != size and rank == 0:
@@ -236,69 +296,42 @@ class LocalStepping(Stepping):
                 "from the other machines': start a new run to fix that",
                 protocol.name, size, planned_ranks,
             )  # fmt: skip
-        script_steps = self._optimizer_registry.steps_of(optimizer)
-        loaded = LOADED_STATES.pop(optimizer, {})
-        if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
-            log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
-        protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
-        # The run that the checkpoint comes from: "" if unknown, None without a checkpoint.
-        protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
-        protocol.origin_of_run = self._optimizer_registry.origin_of(phase.optimizer)
-        protocol.state.is_alone = was_alone
-        # A model's buffers belong to the rounds of the first optimizer that trains it.
-        earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
-        has_buffers = not any(m in old.models for old in earlier for m in models)
-        site = dist.group.WORLD if size > 1 else None
-        guard = next((w.peers.guard for w in follower.wrapped_models(optimizer)), None)
-        if self._reporter is not None:
-            self._reporter.joins(protocol, script_steps, is_first=rank == 0)
-        checks = []
-        if rank == 0:
-            if self.why_local and not self._has_logged_local:
-                self._has_logged_local = True
-                LOG.info(TAKES_LOCAL_STEPS, self.why_local)
-            self._optimizer_registry.training_begins(script_steps)
-            board = follower.saves.board
-            if board is not None and phase.optimizer not in self._optimizer_registry.numbers:
-                resumes = bool(script_steps or phase.number)
-                checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
-        rounds = follower.start_rounds(
-            _trained_part(models, optimizer, has_buffers),
-            Peers(site, store_key(len(self._optimizer_registry.numbers)), guard),
-            partial(
-                StateInStore,
-                protocol,
-                script_steps,
-                self._data,
-                self._optimizer_registry.sample_counts,
-            ),
-            group=protocol,
-            site=site,
-        )
-        self._optimizer_registry.numbers.append(phase.optimizer)
-        if _keeper(rounds).steps_behind:
-            follower.saves.has_joined_at(rounds.position)
+        return protocol
+
+    def _begin_training(
+        self, models: list[Any], optimizer: Optimizer, phase: Phase, script_steps: int
+    ) -> Sequence[PostedCheck]:
+        """Records on the first rank that training begins; returns the checks that it has posted."""
+        if self.why_local and not self._has_logged_local:
+            self._has_logged_local = True
+            LOG.info(TAKES_LOCAL_STEPS, self.why_local)
+        self._optimizer_registry.training_begins(script_steps)
+        board = self._follower.saves.board
+        if board is None or phase.optimizer in self._optimizer_registry.numbers:
+            return []
+        resumes = bool(script_steps or phase.number)
+        return post_checks(board, phase.optimizer, optimizer, models, resumes)
+
+    def _check_start(
+        self, rounds: ScriptRounds, checks: Sequence[PostedCheck], loaded: Mapping[str, Any]
+    ) -> None:
+        """Compares the script's step, settings and loaded checkpoint with the run's."""
+        keeper = _keeper(rounds)
+        if keeper.steps_behind:
+            self._follower.saves.has_joined_at(rounds.position)
         for check in checks:
             check.compare()
             rounds.runner.on_applied.append(check.compare)
         if RUN in loaded and IN_DATA in loaded:
-            _keeper(rounds).step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
-            _keeper(rounds).step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
-        if self._reporter is not None:
-            self._reporter.has_joined(protocol, rounds)
+            keeper.step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
+            keeper.step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
+
+    def _subscribe(self, rounds: ScriptRounds) -> None:
         self._wrappers.attach(rounds)
-        _keeper(rounds).on_step.append(partial(self._stepped, rounds))
         rounds.on_score.append(self._scored)
         rounds.on_rollout.append(self._activity.resume_per_machine_rng)
         rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
         rounds.on_detach.callback(self._rounds_ended, rounds)
-        return rounds
-
-    def _new_protocol(self, phase: Phase, may_pause: bool) -> JoinProtocol:
-        protocol = protocol_for(phase, self._data.division.plans)
-        protocol.may_pause = may_pause and self._reporter is not None
-        protocol.may_drop = self._may_drop_machines
-        return protocol
 
     def _may_drop_machines(self) -> bool:
         # A dropped machine stands by inside one optimizer's round, so the rounds of a second
@@ -307,13 +340,13 @@ class LocalStepping(Stepping):
         return optimizers < 2 and not why_command_is_local()
 
     def _stepped(self, rounds: ScriptRounds) -> None:
+        keeper = _keeper(rounds)
         self._optimizer_registry.stepped()
         self._activity.models.update(map(unwrapped_module, rounds.models))
         if self._follower.evaluation.rollouts.have_trained:
             self._activity.on_rollouts()
-        self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
+        self._activity.on_step(keeper.phase.optimizer, rounds.script_steps)
         if self._reporter is not None:
-            keeper = _keeper(rounds)
             self._reporter.is_behind(keeper.steps_behind, trains=not keeper.is_fast_forwarding)
             step_weight = float(keeper.step_counter.scale or 1)
             last_step = round(keeper.step_counter.last_step * step_weight)
@@ -330,7 +363,7 @@ class LocalStepping(Stepping):
         self._activity.on_evaluation_begin(ends_visibly=False)
 
     def _rounds_ended(self, rounds: ScriptRounds) -> None:
-        if not _keeper(rounds).changes_phase:
+        if not _keeper(rounds).is_interrupted:
             _keeper(rounds).checks.training_ends(is_last=not self._follower.rounds)
             self._optimizer_registry.optimizer_ended()
 
@@ -340,46 +373,29 @@ class LocalStepping(Stepping):
         Returns:
             True if the machine now trains alone, or in a later phase.
         """
-        optimizer = rounds.inner
-        old = _keeper(rounds)
         # A state that is loaded during training is ignored: the run's folder has the position.
-        LOADED_STATES.pop(optimizer, None)
+        LOADED_STATES.pop(rounds.inner, None)
+        changes = self._changes.get(rounds)
         # New rounds need a step of every rank, so they wait for the next `join()` block.
-        if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
+        if rounds.is_stepping or changes is None or any(b.has_idle_ranks for b in OPEN_BLOCKS):
             return False
-        if old.is_alone:
+        keeper = _keeper(rounds)
+        if keeper.last_round.is_alone:
             return self._continue_alone(rounds)
-        phase = old.phase
-        params = params_of(optimizer)
-        replaced = old.were_replaced()
-        grown = False
-        if old.began_to_train():
-            model_params = _trained_part(trained_models(optimizer), optimizer, False).parameters()
-            synced_ids = {id(p) for _, p in rounds.worker.named}
-            model_ids = {*map(id, model_params)}
-            unsynced_ids = {*map(id, training_in(optimizer))} - synced_ids
-            grown = bool(model_ids & unsynced_ids)
-        if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
+        param_count = len(params_of(rounds.inner))
+        replaced = changes.were_replaced(rounds, keeper.most_advanced)
+        grown = changes.began_to_train(rounds) and _trains_unsynced_tensors(rounds)
+        next_phase = keeper.last_round.next_phase
+        if not (replaced or grown or (next_phase and next_phase.fits(param_count))):
             return False
         if rounds.worker.site.rank == 0:
-            trained = sorted({*phase.trained, *param_indices(training_in(optimizer), params)})
-            seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
-            if replaced:  # Perhaps no other machine has these weights.
-                seed_machine = rounds.worker.members.rank
-            _announce(
-                Phase(phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained)
-            )
-            reason = "more tensors train" if grown else "the model has changed on other machines"
-            LOG.info(
-                "step %d: %s, so the rounds restart, and the tensors that differ are sent once",
-                rounds.script_steps, "the script has replaced the weights" if replaced else reason,
-            )  # fmt: skip
+            _announce_next_phase(rounds, replaced, grown)
         self._interrupt(
-            rounds, finish=(replaced or grown) and not old.run_has_ended, written=replaced
+            rounds, finish=(replaced or grown) and not keeper.run_has_ended, written=replaced
         )
-        new = self._attach_newest(optimizer, phase.optimizer, [])
-        new.replaced_at = old.replaced_at
-        return new.phase.number > phase.number
+        old = keeper.phase
+        new = self._attach_newest(rounds.inner, old.optimizer, [], replaced_at=changes.replaced_at)
+        return new.number > old.number
 
     def _continue_alone(self, rounds: ScriptRounds) -> bool:
         keeper = _keeper(rounds)
@@ -388,17 +404,14 @@ class LocalStepping(Stepping):
         self._interrupt(rounds, finish=True, written=False)
         phase = keeper.phase
         self._optimizer_registry.defer(
-            rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off
+            rounds.inner, phase.optimizer, list(phase.trained), keeper.last_round.was_cut_off
         )
         return True
 
     def _interrupt(self, rounds: ScriptRounds, finish: bool, written: bool) -> None:
         """Ends an optimizer's rounds while its training continues."""
-        if rounds.worker.summary is not None:
-            rounds.worker.summary.what = "a phase"
-            rounds.worker.summary.forget_start()  # Avoids the warning about a short run.
         keeper = _keeper(rounds)
-        keeper.changes_phase = True
+        keeper.interrupt()
         self._follower.release(rounds, finish, written=written)
         # Whatever follows these rounds reads the position as if from a checkpoint.
         LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
@@ -411,6 +424,39 @@ def _can_pause(optimizer: Optimizer) -> bool:
 
 def _announce(phase: Phase) -> None:
     training_driver().drive(announce_phase(phase))
+
+
+def _announce_next_phase(rounds: ScriptRounds, replaced: bool, grown: bool) -> None:
+    """Announces the phase that follows these rounds, and logs why they restart.
+
+    Args:
+        rounds: the rounds that are about to end.
+        replaced: whether the script has replaced the weights.
+        grown: whether more tensors train than the rounds synchronize.
+    """
+    keeper = _keeper(rounds)
+    phase = keeper.phase
+    indices = param_indices(training_in(rounds.inner), params_of(rounds.inner))
+    trained = sorted({*phase.trained, *indices})
+    seed_machine = keeper.most_advanced.rank if keeper.most_advanced else phase.seed_machine
+    if replaced:  # Perhaps no other machine has these weights.
+        seed_machine = rounds.worker.members.rank
+    _announce(Phase(phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained))
+    reason = "more tensors train" if grown else "the model has changed on other machines"
+    LOG.info(
+        "step %d: %s, so the rounds restart, and the tensors that differ are sent once",
+        rounds.script_steps, "the script has replaced the weights" if replaced else reason,
+    )  # fmt: skip
+
+
+def _trains_unsynced_tensors(rounds: ScriptRounds) -> bool:
+    """Returns whether the optimizer trains a model parameter that its rounds do not synchronize."""
+    optimizer = rounds.inner
+    model_params = _trained_part(trained_models(optimizer), optimizer, False).parameters()
+    synced_ids = {id(p) for _, p in rounds.worker.named}
+    model_ids = {*map(id, model_params)}
+    unsynced_ids = {*map(id, training_in(optimizer))} - synced_ids
+    return bool(model_ids & unsynced_ids)
 
 
 @contextmanager

@@ -24,7 +24,6 @@ from thinwire.base.warning import warn_once
 from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
-from thinwire.script.join_mode.optimizers.state import StateInStore
 from thinwire.script.join_mode.process.experiment import confirm_run
 from thinwire.script.join_mode.stepping.local import LocalStepping
 from thinwire.script.join_mode.synchronous.support import NEEDS_LOCAL_STEPS, refuse_if_asked
@@ -62,9 +61,7 @@ class EngineAdapter:
         self._partitions_stale = True
         self._masters_stale = True
         self._decayed: dict[int, float] = {}
-        keeper = cast(StateInStore, rounds.state_keeper)
-        # DeepSpeed fixes the trainable parameters when the engine is created.
-        keeper.has_phases = False
+        keeper = rounds.state_keeper
         # DeepSpeed clears gradients after each pass, and its skipped steps already count as steps.
         keeper.counts_skips = False
         self._stale_gradients = keeper.has_other_weights
@@ -285,6 +282,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
         _UNSHARED.add(engine)
         return None
     world.optimizer_registry.arrive(optimizer, phase.optimizer, [])
+    # These rounds never restart: DeepSpeed fixes the trainable parameters when it makes the engine.
     rounds = stepping.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)
 
