@@ -16,13 +16,13 @@ import thinwire.cli
 from tests.script.ddp_runs import THINWIRE_RUN, command
 from thinwire.base.command import VARIABLE, key_of_run
 from thinwire.base.encryption import make_key_file
-from thinwire.local_steps.resolve import PLAIN, resolve, resolve_ranks
+from thinwire.local_steps.resolve import PLAIN_SETTINGS, resolve, resolve_ranks
 from thinwire.script import prefix
 
 
 def check_method(method: dict, command: dict | None = None) -> None:
     chosen = resolve({}, "plug-in", command)
-    assert {name: chosen[name] for name in PLAIN} == {**PLAIN, **method}
+    assert {name: chosen[name] for name in PLAIN_SETTINGS} == {**PLAIN_SETTINGS, **method}
 
 
 @pytest.fixture

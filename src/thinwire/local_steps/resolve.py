@@ -28,7 +28,7 @@ Way = Literal["call", "plug-in", "wrapper"]
 `thinwire run` adds the plug-in; or thinwire replaces the DDP wrapper."""
 Named = Mapping[str, Any]
 
-PLAIN: Named = {
+PLAIN_SETTINGS: Named = {
     "H": 1, "compressor": None, "exchange": None, "outer": None, "seed": 0, "buffers": "auto",
     "clear_residual_at_drop": None, "watch": None, "due": None, "ledger": None, "late": 0,
     "fragments": 1, "outer_on": "model", "residual": "float32",
@@ -37,6 +37,7 @@ PLAIN: Named = {
 BY_NAME: dict[str, Callable[..., Preset]] = {**PRESETS, "streaming_diloco": streaming_diloco}
 """The presets that `--preset` accepts, by name."""
 RANKS = "ranks_per_worker"
+"""The name of the argument that says how many ranks form one worker."""
 OF_DEFAULT = {"H", "without"}
 """The arguments that the default preset accepts, which therefore select no other preset."""
 
@@ -64,15 +65,15 @@ def resolve(script: Named, way: Way = "call", command: Named | None = None) -> d
     # Without a preset, an outer step comes from `--set without`, which keeps the other defaults.
     chosen = {name: value for name, value in typed.items() if preset or name != "outer"}
     layers: list[tuple[Source, Named]] = [
-        ("default", {**PLAIN, **_default(way, {**script, **chosen})}),
+        ("default", {**PLAIN_SETTINGS, **_default(way, {**script, **chosen})}),
         ("default", {name: None for name, value in script.items() if value is None}),
         # The user did not set a preset's H and overlap explicitly, so the script may override them.
         ("command line", preset),
         ("script", {name: value for name, value in script.items() if value is not None}),
         ("command line", typed),
     ]
-    values = {name: layer[name] for _, layer in layers for name in PLAIN if name in layer}
-    sources = {name: source for source, layer in layers for name in PLAIN if name in layer}
+    values = {name: layer[name] for _, layer in layers for name in PLAIN_SETTINGS if name in layer}
+    sources = {name: source for source, layer in layers for name in PLAIN_SETTINGS if name in layer}
     return {**values, "sources": sources, "preset": preset_of(command) or _name_of(values)}
 
 

@@ -164,6 +164,5 @@ class _StateDictPreHook(HookOfOneModel[ManualSteps]):
     """Ends a pending manual step before `state_dict()` reads the weights."""
 
     def __call__(self, *_: Any) -> None:
-        # `_agreed` is the base class's weak reference to the `ManualSteps`.
-        if (steps := self._agreed()) is not None:
+        if (steps := self._owner()) is not None:
             steps.end_step_if_changed()

@@ -21,7 +21,7 @@ from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
 from thinwire.base.warning import log_warning, warn
 from thinwire.errors import ConfigError
 from thinwire.local_steps.optimizer import LocalSGD
-from thinwire.local_steps.resolve import Way, resolve_ranks
+from thinwire.local_steps.resolve import RANKS, Way, resolve_ranks
 from thinwire.local_steps.runtime.state_dict import marked
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.parameters import Given
@@ -29,7 +29,7 @@ from thinwire.local_steps.worker.site import is_sharded
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
 from thinwire.trainers.hooked import HookedRounds, innermost
 from thinwire.trainers.site_ddp import average_others, inside_of
-from thinwire.trainers.sites import ARGUMENT, check_size, process_group_of, with_sites
+from thinwire.trainers.sites import check_size, process_group_of, with_sites
 from thinwire.trainers.wrapper import ReplacedWrappers, is_plain
 
 
@@ -88,9 +88,9 @@ class Attached(HookedRounds):
                 return with_sites(settings, size)
         if size not in (None, 1):
             raise ConfigError(
-                f"{ARGUMENT}={size} needs a process group, no site=, and a model that is wrapped "
+                f"{RANKS}={size} needs a process group, no site=, and a model that is wrapped "
                 "in DistributedDataParallel over all its ranks before attach() is called. Else "
-                f"only {ARGUMENT}=1 is possible"
+                f"only {RANKS}=1 is possible"
             )
         self._names_machines = self._names_machines and size is None
         return settings
@@ -243,5 +243,5 @@ def attach(
         >>> rounds.round
         2
     """
-    own: dict[str, Any] = {"reorder": reorder, "follow": follow, ARGUMENT: ranks_per_worker}
+    own: dict[str, Any] = {"reorder": reorder, "follow": follow, RANKS: ranks_per_worker}
     return Attached(model_or_params, optimizer, **own, **settings)

@@ -29,8 +29,7 @@ from thinwire.transport.ranks import Paced, Private
 from thinwire.transport.ranks.groups import group_of
 from thinwire.transport.ranks.waits import waiting
 
-ARGUMENT = RANKS
-HOW = f"{ARGUMENT}= (thinwire run --ranks-per-worker)"
+HOW = f"{RANKS}= (thinwire run --ranks-per-worker)"
 
 _LOGGED: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
 """The lines that were logged for each default process group; a script may wrap many models."""
@@ -39,7 +38,7 @@ _LOGGED: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
 def check_size(size: int | None) -> None:
     """Raises a ConfigError if `size` is not a valid `ranks_per_worker`."""
     if size is not None:
-        whole("thinwire", ARGUMENT, size, 1, 1 << 20)
+        whole("thinwire", RANKS, size, 1, 1 << 20)
 
 
 def process_group_of(group: Any) -> dist.ProcessGroup | None:
@@ -75,7 +74,7 @@ def with_sites(
     group = process_group_of(settings.get("group"))
     if group is None or settings.get("site") is not None:
         if size not in (None, 1):
-            raise ConfigError(f"{ARGUMENT}={size} needs a process group as group=, and no site=")
+            raise ConfigError(f"{RANKS}={size} needs a process group as group=, and no site=")
         return dict(settings)
     if described is None:
         described = [description(size)] * group.size()
@@ -85,7 +84,7 @@ def with_sites(
     for rank, (_, theirs) in enumerate(described):
         if theirs != described[0][1]:
             raise ConfigError(
-                f"rank {rank} differs from rank 0 in {ARGUMENT}: {theirs} against "
+                f"rank {rank} differs from rank 0 in {RANKS}: {theirs} against "
                 f"{described[0][1]}; all ranks must be given the same"
             )
     machines = numbered([machine for machine, _ in described])
@@ -128,7 +127,7 @@ def divided(machines: Sequence[int], size: int | None) -> list[list[int]]:
     if size > 1 and (N % size or size == N):
         fit = ", ".join(str(n) for n in range(1, max(2, N)) if N % n == 0)
         raise ConfigError(
-            f"{ARGUMENT}={size}: {N} ranks do not make two or more workers of that size. Choose "
+            f"{RANKS}={size}: {N} ranks do not make two or more workers of that size. Choose "
             f"from {fit}, or leave it out for a worker on each machine"
         )
     ranks = [rank for machine in each for rank in machine]
@@ -163,7 +162,7 @@ def _log(
     elif any(len({machines[rank] for rank in site}) > 1 for site in sites):
         plain = ", unencrypted" * private
         text = (
-            f"with {ARGUMENT}={size} a worker spans several machines, and its gradients cross the "
+            f"with {RANKS}={size} a worker spans several machines, and its gradients cross the "
             f"network between them at every step{plain}"
         )
     elif S > 1:

@@ -17,7 +17,7 @@ from tests.integration.groups.ways import Job, net, run_of
 from thinwire.algorithm.compress import FOR_HUBS
 from thinwire.base.command import SETTINGS, VARIABLE
 from thinwire.base.schedules import staged
-from thinwire.local_steps.resolve import PLAIN, resolve
+from thinwire.local_steps.resolve import PLAIN_SETTINGS, resolve
 
 TYPED = "command line"
 UNCOMPRESSED = {"H": 1, "compressor": tw.Identity(), "outer": tw.Average()}
@@ -143,5 +143,5 @@ def test_the_default_fits_what_the_script_has_chosen() -> None:
 def test_the_tables_have_all_settings() -> None:
     known = inspect.signature(tw.LocalSGD).parameters.values()
     defaults = {each.name: each.default for each in known if each.kind is each.KEYWORD_ONLY}
-    assert defaults == {**PLAIN, "group": None, "site": None, "on_round": None}
+    assert defaults == {**PLAIN_SETTINGS, "group": None, "site": None, "on_round": None}
     assert tuple(EACH) == SETTINGS

@@ -369,7 +369,7 @@ class Machine:
     def has_folder(self) -> bool:
         return True
 
-    def is_claimed(self) -> bool:
+    def successor_may_serve(self) -> bool:
         return self._is_claimed
 
     def hand_over(self, machines: list[int]) -> None:

@@ -31,8 +31,8 @@ from thinwire.cli.join.registry import Registry
 from thinwire.coordination.machine.channel import FIRST_STEP, NEW_EXPERIMENT, UNDECIDED, Status
 from thinwire.errors import ConfigError
 
-REPLACES = "to begin a new experiment"
-FOLLOWS = "for a new experiment"
+REASON_TO_REPLACE = "to begin a new experiment"
+REASON_TO_FOLLOW = "for a new experiment"
 """The reasons in the final heartbeats of the deciding machine and of the machines that follow."""
 COMMAND_HAS_CHANGED = "the command has changed"
 DECISION_TIMEOUT = 600.0
@@ -103,7 +103,7 @@ class ExperimentChoice:
             return
         if status.first_step >= 0:  # The script has already begun to train in this run.
             self._continue()
-        elif any(hb.reason == REPLACES for hb in self._fresh_heartbeats().values()):
+        elif any(hb.reason == REASON_TO_REPLACE for hb in self._fresh_heartbeats().values()):
             self._end_command("follow")
         elif self._channel.has(NEW_EXPERIMENT):
             self._end_command("replace")

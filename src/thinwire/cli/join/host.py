@@ -21,7 +21,13 @@ RunProgress = Literal["unfinished", "finished", "finished job"]
 
 
 class Claim(NamedTuple):
-    """A claim to a machine number, with its start count and whether this host made the claim."""
+    """A machine's right to its number in a run. It is saved, so that a restart keeps the number.
+
+    Args:
+        machine: the number.
+        start: how often a machine has started with this number. Of two claims, the higher wins.
+        is_of_host: False if another computer has saved the claim, as on a cloned or shared disk.
+    """
 
     machine: int
     start: int
@@ -78,10 +84,10 @@ class Command(Protocol):
         """Returns whether a training process has exited with an error."""
 
     def has_died(self, process: int) -> bool:
-        """Returns whether one of the command's processes has ended since an earlier call."""
+        """Returns whether the process with this PID has ended; False in the first call for it."""
 
     def inputs(self) -> bytes:
-        """Returns a record of the inputs with which the command has trained; empty without any."""
+        """Returns a record of the user's files that the command has read before it trained."""
 
     def error(self) -> str:
         """Returns the error that ended the command, with secrets redacted; "" if there is none."""
@@ -101,7 +107,7 @@ class Host(Protocol):
         """Returns the checksum that earlier releases stored for the same command."""
 
     def changed_input(self, record: bytes, progress: RunProgress) -> str:
-        """Describes an input that has changed since `Command.inputs` returned a record; or ""."""
+        """Describes a file that has changed since `Command.inputs` returned a record; or ""."""
 
     def claims(self, seed: int) -> list[Claim]:
         """Returns the claims saved on this host's disk for the run with this seed."""
@@ -117,9 +123,9 @@ class Port(Protocol):
     """A listener's open port. A *successor* process may keep it open after the launcher exits."""
 
     def has_folder(self) -> bool:
-        """Returns whether the folder that the listener serves still exists."""
+        """Returns whether the run's folder, which the listener serves, still exists."""
 
-    def is_claimed(self) -> bool:
+    def successor_may_serve(self) -> bool:
         """Returns whether a successor may keep the port; False once a new launcher wants it."""
 
     def hand_over(self, machines: list[int]) -> None:
@@ -139,7 +145,12 @@ class OpenPort(NamedTuple):
 
 
 class PeerPort(Protocol):
-    """The port of a machine that is not the listener. It also opens clients of other ports."""
+    """The port of a machine that is not the listener. It also opens clients of other ports.
+
+    It serves a folder of this machine, through which others can reach it directly, and which can
+    stand in for a lost listener. Each start calls `assign`, then `open` or `announce` as needed,
+    and the launcher's end calls `close`.
+    """
 
     def assign(self, seed: int, machine: int) -> None:
         """Chooses the port's folder. It must be called first, and again for each start.

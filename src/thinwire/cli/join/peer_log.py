@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from thinwire.base.warning import log_warning
-from thinwire.cli.join.experiment import FOLLOWS, REPLACES
+from thinwire.cli.join.experiment import REASON_TO_FOLLOW, REASON_TO_REPLACE
 from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat, find_outliers, format_outlier_warning
+
+
+class _Stop(NamedTuple):
+    """Why a machine does not train, and the words for the log. Each reason is logged once."""
+
+    reason: str
+    text: str
 
 
 class PeerLog:
@@ -25,33 +33,13 @@ class PeerLog:
             self._last_errors[machine] = heartbeat.error
             if heartbeat.takes_part and heartbeat.state == "training" and not heartbeat.is_hung:
                 self._logged_reasons.pop(machine, None)  # It is back, so a repeat is logged again.
-            where = f"at step {heartbeat.step:,}" if heartbeat.step else "before its first step"
-            reason = heartbeat.reason
-            if heartbeat.state == "failed":
-                event = f"has failed {where}: {reason}"
-            elif heartbeat.state in ("stopping", "stopped"):
-                event = f"was stopped {where}, {reason}"
-            elif heartbeat.is_hung:
-                reason = "hangs"
-                event = f"seems to hang {where}"
-            elif heartbeat.error != last_error:  # It failed and was restarted between two polls.
-                reason = heartbeat.error
-                event = f"has failed: {reason}"
-            else:
+            stop = _stop_of(heartbeat, last_error)
+            if stop is None or machine == self._machine or _is_known_to_user(stop, heartbeat):
                 continue
-            # The user has caused these stops: with `thinwire stop`, or with a changed command.
-            is_known = reason in (BY_REQUEST, REPLACES, FOLLOWS)
-            # A host's own output, which this terminal shows, has the cause of its failure.
-            is_known |= bool(heartbeat.name) and heartbeat.state == "failed"
-            is_new = reason != self._logged_reasons.get(machine)
-            if is_new and not is_known and machine != self._machine:
-                self._logged_reasons[machine] = reason
-                advice = "The same command brings it back"
-                if heartbeat.state == "failed" and not heartbeat.step:
-                    advice = "Fix the error on that machine, and then start it again"
-                if heartbeat.name:  # A host cannot be started by itself.
-                    advice = "It returns with --restart, or when the command is run again"
-                log_warning("machine-away", "machine %d %s. %s", machine, event, advice)
+            if stop.reason != self._logged_reasons.get(machine):
+                self._logged_reasons[machine] = stop.reason
+                advice = _advice_for(heartbeat)
+                log_warning("machine-away", "machine %d %s. %s", machine, stop.text, advice)
 
     def log_outliers(self, heartbeats: Mapping[int, Heartbeat]) -> None:
         """Logs the machines whose loss stays far from the others'."""
@@ -59,3 +47,37 @@ class PeerLog:
             if machine not in self._outliers:
                 self._outliers.add(machine)
                 log_warning("outlier-worker", "%s", format_outlier_warning(machine, heartbeats))
+
+
+def _stop_of(heartbeat: Heartbeat, last_error: str) -> _Stop | None:
+    """Returns what has stopped a machine, given the error in its previous heartbeat."""
+    where = f"at step {heartbeat.step:,}" if heartbeat.step else "before its first step"
+    if heartbeat.state == "failed":
+        return _Stop(heartbeat.reason, f"has failed {where}: {heartbeat.reason}")
+    if heartbeat.state in ("stopping", "stopped"):
+        return _Stop(heartbeat.reason, f"was stopped {where}, {heartbeat.reason}")
+    if heartbeat.is_hung:
+        return _Stop("hangs", f"seems to hang {where}")
+    if heartbeat.error != last_error:  # It failed and was restarted between two polls.
+        return _Stop(heartbeat.error, f"has failed: {heartbeat.error}")
+    return None
+
+
+def _is_known_to_user(stop: _Stop, heartbeat: Heartbeat) -> bool:
+    # The user has caused these stops: with `thinwire stop`, or with a changed command.
+    if stop.reason in (BY_REQUEST, REASON_TO_REPLACE, REASON_TO_FOLLOW):
+        return True
+    # This terminal shows the output of such a machine, which has the cause of its failure.
+    return _was_started_over_ssh(heartbeat) and heartbeat.state == "failed"
+
+
+def _advice_for(heartbeat: Heartbeat) -> str:
+    if _was_started_over_ssh(heartbeat):  # It cannot be started by itself.
+        return "It returns with --restart, or when the command is run again"
+    if heartbeat.state == "failed" and not heartbeat.step:
+        return "Fix the error on that machine, and then start it again"
+    return "The same command brings it back"
+
+
+def _was_started_over_ssh(heartbeat: Heartbeat) -> bool:
+    return bool(heartbeat.name)  # Only `--hosts` names its machines.

@@ -94,7 +94,7 @@ class PortKeeper:
 
         def is_needed() -> bool:
             nonlocal deadline
-            if not self._port.is_claimed():  # A new launcher wants the port.
+            if not self._port.successor_may_serve():  # A new launcher wants the port.
                 return False
             is_early = self._system.monotonic() - start_time < SILENCE_TIMEOUT
             if self._running_machines() or (is_early and self._unstarted_machines()):
@@ -103,7 +103,7 @@ class PortKeeper:
             return self._system.monotonic() < deadline and bool(self._uninformed_machines())
 
         self._serve_while(is_needed)
-        self._serve_while(self._port.is_claimed, DRAIN_SECONDS)
+        self._serve_while(self._port.successor_may_serve, DRAIN_SECONDS)
 
     def _find_run(self) -> None:
         """Reads the seed of the run in the folder. The methods below refer to that run."""

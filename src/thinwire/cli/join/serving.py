@@ -152,7 +152,7 @@ class Server:
     def has_folder(self) -> bool:
         return self._folder.is_dir()
 
-    def is_claimed(self) -> bool:
+    def successor_may_serve(self) -> bool:
         return self._claim.exists()
 
     def hand_over(self, machines: list[int]) -> None:

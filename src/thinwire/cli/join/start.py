@@ -19,8 +19,8 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.experiment import (
-    FOLLOWS,
-    REPLACES,
+    REASON_TO_FOLLOW,
+    REASON_TO_REPLACE,
     ExperimentChoice,
     await_new_run,
     is_deciding,
@@ -158,7 +158,7 @@ class Start:
         def is_expected() -> bool:
             peers = recent_heartbeats(registry, self._machine).values()
             return needs_new_run or any(
-                is_deciding(peer) or peer.reason == REPLACES for peer in peers
+                is_deciding(peer) or peer.reason == REASON_TO_REPLACE for peer in peers
             )
 
         if registry.numbering == "user" or not is_expected():
@@ -310,14 +310,18 @@ class Start:
                 "failed", "its command defines a new experiment", timing.TAKEOVER_TIMEOUT
             )
             raise cannot_move(str(registry.store), CANNOT_RENAME)
-        supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
+        supervisor.end(
+            "stopped", REASON_TO_REPLACE if replaces else REASON_TO_FOLLOW, timing.TAKEOVER_TIMEOUT
+        )
         if replaces:
             replace_if_unused(self._options, registry, change)
             return
         LOG.info("another machine is starting a new experiment; the command restarts to join it")
         await_new_run(
             registry,
-            lambda: any(seen.heartbeat.reason == REPLACES for seen in registry.seen.values()),
+            lambda: any(
+                seen.heartbeat.reason == REASON_TO_REPLACE for seen in registry.seen.values()
+            ),
         )
 
     def _record_end(

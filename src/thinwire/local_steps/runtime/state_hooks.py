@@ -22,9 +22,9 @@ class HookOfOneModel(Generic[T]):
     In a copy it is replaced by a callable that accepts any arguments, and does not need thinwire.
     """
 
-    def __init__(self, agreed: T) -> None:
+    def __init__(self, owner: T) -> None:
         # The optimizer must be freed when the script drops it, though the model lives on.
-        self._agreed = ref(agreed)
+        self._owner = ref(owner)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return nullcontext().__exit__
@@ -46,7 +46,7 @@ class StateHook(HookOfOneModel[Reads]):
 
     def __call__(self, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
         """Replaces this module's own tensors in `state`."""
-        if (agreed := self._agreed()) is None or not agreed.in_states:
+        if (agreed := self._owner()) is None or not agreed.in_states:
             return
         if self._into is None or self._into() is not state:
             # Tied weights stay one tensor in the state, too.
@@ -74,7 +74,7 @@ class BeforeLoadHook(HookOfOneModel[Loads]):
 
     def __call__(self, module: nn.Module, *_: Any) -> None:
         """Calls `Loads.model_is_loaded` for the module."""
-        if (agreed := self._agreed()) is not None:
+        if (agreed := self._owner()) is not None:
             agreed.model_is_loaded(module)
 
 
@@ -83,5 +83,5 @@ class AfterLoadHook(HookOfOneModel[Loads]):
 
     def __call__(self, module: nn.Module, _: Any) -> None:
         """Calls `Loads.model_loaded` for the module."""
-        if (agreed := self._agreed()) is not None:
+        if (agreed := self._owner()) is not None:
             agreed.model_loaded(module)

@@ -3,7 +3,15 @@
 The check sees each `state_dict()`, and each file of `torch.save`, safetensors, Keras and
 `torch.distributed.checkpoint`. Checksums tell which round's model a file holds, even if the script
 has kept a copy of it for many epochs. The machines exchange the checksums on a *board*; see
-board.py.
+board.py. A *label* is the name under which two machines' saves are compared, such as a file's.
+
+The calls come in this order:
+
+    follow                 for an optimizer with local steps, whose rounds give the global models
+    follow_equal_weights   or else for one whose weights are the global model after every step
+    writing                around each call that saves something
+    post, compare          when the script ends
+    log_last_line          after the run's summary
 """
 
 from __future__ import annotations
@@ -83,6 +91,7 @@ class SaveCheck:
         self._sizes: set[int] = set()
         # The checksums of the global models that the script may have copied, each with its step.
         self._global_models: deque[tuple[frozenset[int], int]] = deque(maxlen=MAX_KNOWN_MODELS)
+        # The steps of the newest global model, of the whole run, and before this script's first.
         self._global_step = 0
         self._last_step = 0
         self._joined_at = 0
@@ -132,7 +141,7 @@ class SaveCheck:
         self._pid = os.getpid()
         self._equal.append(_EqualWeights([weakref.ref(p) for p in trained], steps))
 
-    def _follow_shared(self) -> None:
+    def _record_equal_weights(self) -> None:
         """Records the current weights of optimizers without rounds as the global model."""
         for entry in self._equal:
             params = [p for param_ref in entry.params if (p := param_ref()) is not None]
@@ -159,8 +168,15 @@ class SaveCheck:
         self, labels: list[str], checksums: frozenset[int], sketch: tuple[float, ...] = ()
     ) -> Saved:
         """Records a save. A save without checksums is assumed to hold the newest global model."""
-        saved = Saved(self._global_step, self._global_step, 0, sketch, self._joined_at)
+        saved = Saved(
+            step=self._global_step,
+            written_at=self._global_step,
+            checksum=0,
+            sketch=sketch,
+            joined_at=self._joined_at,
+        )
         if checksums:
+            # A file may hold more than the model, such as the optimizer's state.
             steps = (step for model, step in reversed(self._global_models) if model <= checksums)
             checksum = zlib.crc32(repr(sorted(checksums)).encode()) | 1
             saved = saved._replace(step=next(steps, UNKNOWN), checksum=checksum)
@@ -184,7 +200,7 @@ class SaveCheck:
         """
         is_top_level = not self._is_writing and os.getpid() == self._pid
         if is_top_level:
-            self._follow_shared()
+            self._record_equal_weights()
         is_watched = self._sizes and is_top_level
         weights = self._weights_in(value) if is_watched else []
         if not (weights or (is_watched and is_distributed)):
@@ -366,8 +382,8 @@ class _Followed:
         self.remember()
         self._check.set_last_step(self._rounds.script_steps)
 
-    def is_read(self) -> None:
-        """Records that the script has read its model."""
+    def on_model_read(self) -> None:
+        """Records that the script has read its model, and warns if that model lacks steps."""
         rounds = self._rounds
         closer = self._closer
         rounds.worker.unsent.model_saved()  # A closing round may have run since the read began.
@@ -390,7 +406,7 @@ class _Followed:
         self._rounds.evaluation.catch_up()
         self._closer.close_if_over()
         with self._closer.global_model():
-            self.is_read()
+            self.on_model_read()
             yield
 
 
@@ -398,13 +414,13 @@ class _AfterStateHook(HookOfOneModel[_Followed]):
     """Reports each `state_dict()` of the script, and each pickle of the module."""
 
     def __call__(self, *_: Any) -> None:
-        followed = self._agreed()
+        followed = self._owner()
         is_of_script = current_thread() is main_thread() and methods_called_by_script() is not None
         if followed is not None and is_of_script:
-            followed.is_read()
+            followed.on_model_read()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        followed = self._agreed()
+        followed = self._owner()
         if followed is not None and not followed.holds_own_weights():
             self()
         return super().__reduce__()

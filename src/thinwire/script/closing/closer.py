@@ -351,7 +351,7 @@ class _BeforeStateHook(HookOfOneModel[Closer]):
     """Lets a closing round run before `state_dict()` reads anything."""
 
     def __call__(self, *_: Any) -> None:
-        if (closer := self._agreed()) is not None:
+        if (closer := self._owner()) is not None:
             closer.state_is_read()
 
 

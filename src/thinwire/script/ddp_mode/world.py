@@ -21,6 +21,7 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.private_apis.torch import default_store, never_compiled, unseen_by_autograd
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
+from thinwire.local_steps.resolve import RANKS
 from thinwire.local_steps.runtime.group import Group
 from thinwire.local_steps.worker.held import params_of, steps_taken
 from thinwire.local_steps.worker.machines import numbered
@@ -37,7 +38,7 @@ from thinwire.script.losses import LossSum
 from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.wrapped import WrappedModel
-from thinwire.trainers.sites import ARGUMENT, description, process_group_of, with_sites
+from thinwire.trainers.sites import description, process_group_of, with_sites
 from thinwire.trainers.start import share_start
 from thinwire.trainers.stepping import wrappers_around
 from thinwire.trainers.wrapper import ReplacedWrappers
@@ -143,7 +144,7 @@ class SharedWorld(World):
     def add(self, wrapper: Any, options: dict[str, Any], init_sync: bool) -> ReplacedModel:
         """Tracks a new wrapper. With `init_sync`, all ranks then hold rank 0's weights."""
         takeover.cancel_warnings()
-        ranks_per_worker = options.pop(ARGUMENT, None)
+        ranks_per_worker = options.pop(RANKS, None)
         follower = self.follower
         wrapped = ReplacedModel(wrapper, options)
         show_log()
@@ -222,7 +223,7 @@ class SharedWorld(World):
         if len({(id(wrapped.peers.group), wrapped.site.size) for wrapped in trained}) > 1:
             raise ConfigError(
                 f"one {type(optimizer).__name__} steps modules that are wrapped over different "
-                f"process groups, or with different {ARGUMENT}: give each an optimizer of its own"
+                f"process groups, or with different {RANKS}: give each an optimizer of its own"
             )
         return [wrapped.module for wrapped in trained]
 

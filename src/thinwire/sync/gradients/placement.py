@@ -24,11 +24,13 @@ from thinwire.sync.gradients.layout import Budget, TensorShape
 from thinwire.sync.gradients.partition import MAX_BUCKET, partition
 
 _SHAPES = (TensorShape(96, 128), TensorShape(256, 64, is_table=True))
+"""A matrix and an embedding table, which the codec sends in different ways. Any sizes would do."""
 
 
 def codec_device(device: torch.device) -> torch.device:
     """Returns where the gradients on a device are compressed: there, or on the host."""
     device = kernels.usable_for_gradients(device)
+    # A device without kernels has been replaced by the CPU, which defines the right result.
     if device.type != "cuda" or not (failure := low_rank_failure(device)):
         return device
     warn_once(
@@ -54,22 +56,27 @@ def _encode(device: torch.device) -> Tensor:
     """Returns an encoded test gradient. It runs `encode_sum` as well, to test its operations."""
     codec, gradient = _new_codec(device)
     body = codec.encode(gradient, step=0)
-    return codec.encode_sum(gradient, 0, range(codec.blocks), [sections_of(body, codec.bits)])
+    addends = [sections_of(body, codec.bits)]
+    return codec.encode_sum(gradient, step=0, blocks=range(codec.blocks), addends=addends)
 
 
 def _decode(body: Tensor) -> Tensor:
     """Returns the bits of the gradient that a body stands for, on the host."""
     codec, gradient = _new_codec(body.device)
-    codec.apply(gradient, [sections_of(body, codec.bits)], None, MeanScaling(1.0))
+    bodies = [sections_of(body, codec.bits)]
+    codec.apply(gradient, bodies, local_index=None, scaling=MeanScaling(1.0))
     tensors = [tensor for tensor in gradient.tensors if tensor is not None]
     return host.to_cpu(torch.cat(tensors)).view(torch.int32)
 
 
 def _new_codec(device: torch.device) -> tuple[LowRankCodec, BucketGradient]:
-    ((_, pieces),) = partition(_SHAPES, MAX_BUCKET, MAX_BUCKET)
+    """Returns the codec of one bucket with `_SHAPES`, and a test gradient for it."""
+    ((_, pieces),) = partition(_SHAPES, least=MAX_BUCKET)
     residuals = new_residuals([shape.entries for shape in _SHAPES], device)
     bucket = Bucket(pieces, residuals, is_unbiased=True)
     ramps = (
         torch.arange(len(each), dtype=torch.float32, device=device) for each in bucket.residuals
     )
-    return LowRankCodec(bucket, Budget(0, 1.0)), BucketGradient([x.square().sin() for x in ramps])
+    # These numbers look random, and need no generator.
+    gradient = BucketGradient([ramp.square().sin() for ramp in ramps])
+    return LowRankCodec(bucket, Budget(max_dense=0, bits=1.0)), gradient

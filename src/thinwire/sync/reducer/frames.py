@@ -133,8 +133,10 @@ class LinkReport(NamedTuple):
 
     Args:
         latency, per_byte: the fields of an exchange's `Wait`; `per_byte` is per byte of one body.
-        round_seconds, entries: see `StepCosts`.
-        overlap_seconds, overlap_share: a `HiddenTransfer`; only the slowest link's value counts.
+        round_seconds: the time for which a round of local steps would compute.
+        entries: the number of elements of a gradient.
+        overlap_seconds, overlap_share: the time and the fraction of a transfer that overlap the
+            backward pass. Only the slowest link's values count.
         exchanges: the number of exchanges in a step, one for each optimizer.
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
         latency_without, per_byte_without: the same `Wait` without that member.
@@ -193,8 +195,8 @@ class Report(NamedTuple):
         is_listener: whether the member is the run's listener.
         is_last_step: whether the member's script is about to end its training.
         why_alone: why the member has found that only one machine may train; otherwise "".
-        steps_left: the result of `TrainingEstimates.expected_steps`.
-        can_rehearse: see `TrainingEstimates`.
+        steps_left: the number of steps that the member's script is expected to take from now on.
+        can_rehearse: whether the member could try fewer bits while it trains alone.
     """
 
     step: StepReport = StepReport()
@@ -232,6 +234,10 @@ def listener_in(reports: Reports) -> int | None:
 
 class BatchLabel(NamedTuple):
     """Identifies the batch of a frame, since a script may skip a batch on some machines only.
+
+    Suppose that machine B skips batch 5, and so exchanges batch 6 while A exchanges batch 5. That
+    exchange is *void*: it changes no gradient. A drops batch 5, and both then exchange batch 6.
+    Labels are compared as tuples, so `place` must stay the first field.
 
     Args:
         place: the epoch and the index of the gradient's last batch; empty if that is not known.
@@ -341,7 +347,7 @@ class Frames(dict[int, StepFrame]):
         if self.have_same_label:
             self.is_void = labels.pop().is_empty
         else:
-            self.is_void = _at_different_batches([*self.headers.values()])
+            self.is_void = _is_void([*self.headers.values()])
         # A machine that was alone has prefetched whole batches, which include the others' parts.
         self.counted = wholes or parts
         self.reports: Reports = reports if len(reports) == len(self) else {}
@@ -388,7 +394,7 @@ def read_frame(data: Bytes, machine: int, local_frame: StepFrame) -> StepFrame:
     expected = local_frame.header.gradient
     if info.layout == expected.layout and len(frame.statistics) == len(local_frame.statistics):
         return frame
-    if _at_different_batches([frame.header, local_frame.header]):
+    if _is_void([frame.header, local_frame.header]):
         return frame  # It may belong to another optimizer, and the exchange is void.
     frame_name = f"the frame of machine {machine}"
     if info.layout != expected.layout:
@@ -495,7 +501,7 @@ def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:
     )
 
 
-def _at_different_batches(headers: Sequence[StepHeader]) -> bool:
+def _is_void(headers: Sequence[StepHeader]) -> bool:
     """Returns whether an exchange is void: a frame is empty, or has a batch that is dropped."""
     if any(header.batch.is_empty for header in headers):
         return True

@@ -24,7 +24,7 @@ from thinwire.base.private_apis.lightning import (
     check_sync_module,
     ddp_arguments,
 )
-from thinwire.local_steps.resolve import resolve_ranks
+from thinwire.local_steps.resolve import RANKS, resolve_ranks
 from thinwire.local_steps.runtime.group import Group
 from thinwire.local_steps.worker.site import Site
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
@@ -44,7 +44,7 @@ from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, state_of
 from thinwire.trainers.site_ddp import SIGNATURE, SiteDDP
-from thinwire.trainers.sites import ARGUMENT, with_sites
+from thinwire.trainers.sites import with_sites
 from thinwire.trainers.start import broadcast_differing, check_same_steps, with_other_parameters
 from thinwire.transport.ranks.groups import init_process_group
 from thinwire.transport.ranks.waits import waiting
@@ -109,7 +109,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     ) -> None:
         """Initializes all attributes that this class adds to a `DDPStrategy`."""
         self._settings, self._reorders, self._follows = dict(settings), reorder, follow
-        self._size = resolve_ranks(self._settings.pop(ARGUMENT, None))
+        self._size = resolve_ranks(self._settings.pop(RANKS, None))
         self._of_fit = self._settings
         self._share = share_of(settings.get("group"))
         self._pace: Pace | None = None

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from enum import Enum
-
 import torch
 
 from thinwire.script.join_mode.data.records import SweepRecord
 from thinwire.script.join_mode.watch.activity import Activity
-from thinwire.script.join_mode.watch.roles import LoaderRole, LoaderRoles, stack_of_script
+from thinwire.script.join_mode.watch.roles import LoaderRole, LoaderRoles, Prospect, stack_of_script
 
 MAX_INTERLEAVED_BATCHES = 4
 """The most batches that other loaders may yield between two batches of a training loader.
@@ -17,18 +15,6 @@ Beyond that, the steps in between are attributed to the other loaders.
 """
 MAX_BATCHES_WITHOUT_STEP = 64
 """After this many batches without training, a sweep is no longer expected to train."""
-
-
-class Prospect(Enum):
-    """How likely a sweep was to train, before the script did anything with its batches."""
-
-    UNLIKELY = False, False
-    EXPECTED = True, False
-    CERTAIN = True, True
-
-    def __init__(self, is_expected: bool, is_certain: bool) -> None:
-        self.is_expected = is_expected
-        self.is_certain = is_certain
 
 
 class TrainingGuess:
@@ -50,7 +36,7 @@ class TrainingGuess:
         self._sweeps = sweeps
         # The grad mode is part of the key, since one source line may both train and evaluate.
         self.stack = (*stack_of_script(), ("", torch.is_grad_enabled()))
-        self.prospect = Prospect(roles.expects_training(role, self.stack))
+        self.prospect = roles.prospect_of(role, self.stack)
         self.is_confirmed = False
         self.fetches = 0
         self._counts_at_last_fetch = activity.counts
@@ -58,7 +44,7 @@ class TrainingGuess:
 
     def guess_again(self) -> None:
         """Renews the guess, since the script may have created its iterator before its loop."""
-        self.prospect = Prospect(self._roles.expects_training(self._role, self.stack))
+        self.prospect = self._roles.prospect_of(self._role, self.stack)
 
     def assume(self, trains: bool) -> None:
         """Replaces the guess by what is known."""

@@ -69,7 +69,7 @@ class _SaveHook(HookOfOneModel[SaveRepairs]):
     """Reports each `state_dict()`, and each pickle of the module."""
 
     def __call__(self, *_: Any) -> None:
-        if (repairs := self._agreed()) is not None:
+        if (repairs := self._owner()) is not None:
             repairs.model_is_saved()
 
     def __reduce__(self) -> tuple[Any, ...]:

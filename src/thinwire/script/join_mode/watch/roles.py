@@ -23,6 +23,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from operator import length_hint
 from pathlib import Path
 from types import CodeType, FrameType
@@ -53,6 +54,24 @@ PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "prog
 TRAINER_PACKAGES = ("transformers", "lightning", "pytorch_lightning")
 PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
 """Matches the start of a source line that only prints or logs a length."""
+
+
+class Prospect(Enum):
+    """How likely a sweep is to train, before the script has done anything with its batches."""
+
+    UNLIKELY = auto()
+    EXPECTED = auto()
+    CERTAIN = auto()
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the sweep is expected to train, or certain to."""
+        return self is not Prospect.UNLIKELY
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the sweep is certain to train."""
+        return self is Prospect.CERTAIN
 
 
 @dataclass(eq=False)
@@ -183,7 +202,7 @@ class LoaderRole:
 class LoaderRoles:
     """Keeps the roles of this process's loaders, and guesses which of them feed training.
 
-    `should_shard_length` guesses at `len(loader)`, and `expects_training` at `iter(loader)`. Later,
+    `should_shard_length` guesses at `len(loader)`, and `prospect_of` at `iter(loader)`. Later,
     `record_training_sweep` or `record_eval_sweep` checks the guesses against what has happened.
 
     Attributes:
@@ -394,8 +413,8 @@ class LoaderRoles:
 
     # Sweeps.
 
-    def expects_training(self, role: LoaderRole, stack: CallStack) -> tuple[bool, bool]:
-        """Returns whether a sweep that starts now is expected to train, and if that is certain."""
+    def prospect_of(self, role: LoaderRole, stack: CallStack) -> Prospect:
+        """Returns how likely a sweep that starts now is to train."""
         if self.declared_accumulation:
             self.declare(role, self.declared_accumulation)
         grad_enabled = torch.is_grad_enabled()
@@ -403,17 +422,18 @@ class LoaderRoles:
         if known_to_train is None and role.declared is not None:
             known_to_train = role.declared and grad_enabled
         if known_to_train is not None:
-            return known_to_train, known_to_train
+            return Prospect.CERTAIN if known_to_train else Prospect.UNLIKELY
         is_likely = self._is_likely_to_train(role)
         calls_backward = loop_calls(sys._getframe(1), "backward")
         may_train = grad_enabled and not self._activity.is_evaluating
         if role.shuffles:
+            if calls_backward and is_likely:
+                return Prospect.CERTAIN
             # A wrong guess only changes an order that is random anyway, so one sign is enough.
             is_expected = calls_backward or (is_likely and may_train)
-            is_certain = calls_backward and is_likely
-            return is_expected, is_certain
+            return Prospect.EXPECTED if is_expected else Prospect.UNLIKELY
         is_certain = calls_backward and may_train and (is_likely or role.trains is None)
-        return is_certain, is_certain
+        return Prospect.CERTAIN if is_certain else Prospect.UNLIKELY
 
     def record_training_sweep(self, role: LoaderRole, stack: CallStack) -> None:
         """Records that a sweep feeds training, and verifies the lengths that were given earlier."""
