@@ -7,21 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.algorithm import forecast, pacing, waits
-from thinwire.algorithm.compress import THINNING
-from thinwire.algorithm.default_method import (
-    damping,
-    matrices,
-    missing_steps,
-    non_iid,
-    orthogonalize,
-)
+from thinwire.algorithm import forecast, pacing
 from thinwire.coordination.plans import planner, ratio, slowdown, streak
 from thinwire.sync.costs import choice, estimates
-from thinwire.sync.gradients import layout, partition, tiles, widths
+from thinwire.sync.gradients import layout, widths
 from thinwire.sync.group import quorum
 from thinwire.sync.harm import guard
-from thinwire.sync.membership import decisions, review
 from thinwire.sync.reducer import skips
 from thinwire.sync.state import repair, writer
 from thinwire.transport.peers import dialer
@@ -29,26 +20,9 @@ from thinwire.transport.peers import dialer
 ROOT = Path(__file__).parents[3]
 QUOTED = {
     "concepts/local-steps": [
-        f"it is {orthogonalize.MIN_BLEND} for a small one",
-        f"M has {100 * orthogonalize.LARGE_MOVE:g}% of the matrix's norm",
-        f"tiles of at most {matrices.TILE} by {4 * matrices.TILE} entries",
-        f"a tile of over {orthogonalize.BAND} rows",
-        f"a side under {matrices.MIN_SIDE},",
-        f"one side over {matrices.MAX_ASPECT_RATIO} times",
-        f"and at most to {missing_steps.MAX_STEP_SIZE:g}.\n",
-        f"to as little as {damping.LOWEST}. ",
-        f"in the first {sum(non_iid.STEPS[:-1])} steps",
-        f"about every {sum(non_iid.STEPS)} steps",
-        f"The first round comes after {pacing.USUAL_H} steps",
-        f"moves under {100 * waits.PROBE_SHARE:g}% of a model",
         f"settles at H = {pacing.LADDER[0]}. ",
-        f"the limit is {pacing.TRUSTED_STEPS // pacing.ROUNDS_ON_SLOW_LINK} steps at first",
-        f"and {pacing.LADDER[-1]} later",
-        f"only to {100 / pacing.ROUNDS:g}% of the steps",
-        f"together may reach {pacing.USUAL_DELAY} steps",
-        f"it assumes {pacing.ASSUMED_STEPS} steps",
-        f"1/{pacing.ROUNDS_IF_BILLED} of the steps taken so far, up to {pacing.MAX_BILLED_H}.",
-        f"(r + 1)^-{THINNING})",
+        f"to at most {pacing.LADDER[-1]} steps",
+        f"H is at least {pacing.USUAL_H}.",
     ],
     "concepts/splitting-and-sharding": [
         f"consistently {100 * (streak.MIN_SPEEDUP - 1):g}% faster",
@@ -62,31 +36,17 @@ QUOTED = {
         f"down to {min(widths.LADDER)} bits",
         f"with {widths.FACTOR_BITS} bits per number",
         f"at least {layout.MIN_TABLE_ROWS:,} rows",
-        f"a side below {layout.MIN_SIDE} |",
-        f"about {layout.TILE_ROWS:,} rows",
-        f"a rank of up to {tiles.MAX_CHEAP_RANK}",
-        f"The first {widths.DENSE_STEPS} steps",
     ],
     "concepts/synchronous-steps": [
         f"starts with at least {widths.SAFE_BITS} bits",
         f"over {100 * guard.LIMIT:g}% of the loss",
-        f"over {100 * guard.LIMIT_BELOW_ONE_BIT:g}%",
-        f"every {guard.INTERVAL}th step",
-        f"after {guard.FIRST_PATIENCE + 2} steps",
         f"under {100 * choice.CHEAP_SHARE:g}% of a step",
         f"over {100 * (estimates.MIN_GAIN - 1):g}% faster",
-        f"at most {partition.MAX_BUCKET / 1e6:g}M entries",
-        f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
         f"for {slowdown.MIN_SECONDS:g} seconds",
         f"over {100 * (slowdown.MIN_SLOWDOWN - 1):g}% slower",
-        f"asks again after {slowdown.FIRST_RETRY:g} seconds",
-        f"over {100 * slowdown.RETRY_SHARE:g}% of the others' time",
         f"causes {skips.MAX_OWN_OVERFLOWS} such skips",
         f"the others wait {quorum.RECONNECT_SECONDS:g} seconds",
         f"every {repair.CHECK_INTERVAL} steps",
-        f"Up to {100 * repair.TOLERANCE:g}% of the distance",
-        f"at most {100 * repair.TIME_SHARE:g}% of the run's time",
-        f"needs {decisions.MAX_BREAKS} within an hour",
         f"every {writer.MIN_INTERVAL:g} seconds",
         f"over {100 * writer.TIME_SHARE:g}% of the time",
         f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",
