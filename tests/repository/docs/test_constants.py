@@ -15,7 +15,6 @@ from thinwire.sync.group import quorum
 from thinwire.sync.harm import guard
 from thinwire.sync.reducer import skips
 from thinwire.sync.state import repair, writer
-from thinwire.transport.peers import dialer
 
 ROOT = Path(__file__).parents[3]
 QUOTED = {
@@ -52,11 +51,7 @@ QUOTED = {
         f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",
         f"over {repair.MAX_BYTES >> 30} GiB of trained",
     ],
-    "guides/connect-machines": [f"up to {2 * dialer.DIRECT_TIMEOUT:g} seconds to detect"],
-    "guides/train-on-a-slow-link": [
-        f"speedup is under {forecast.MIN_SPEEDUP},",
-        f"covers the next {forecast.UNKNOWN_STEPS:,} steps",
-    ],
+    "guides/train-on-a-slow-link": [f"speedup is under {forecast.MIN_SPEEDUP},"],
 }
 
 
@@ -75,10 +70,6 @@ def test_no_page_names_a_commit() -> None:
     assert named == set()
 
 
-def test_a_figure_in_a_link_to_a_result_is_on_that_page() -> None:
+def test_no_guide_quotes_a_figure_of_a_results_page() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/**/*.md"))
-    links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((?:\.\./)+(bench/results/\w+\.md)", text)
-    assert links
-    for words, page in links:
-        held = re.findall(r"\d+\.\d+", (ROOT / page).read_text(encoding="utf-8"))
-        assert set(re.findall(r"\d+\.\d+", words)) <= set(held), words
+    assert re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((?:\.\./)+bench/results/\w+\.md", text) == []

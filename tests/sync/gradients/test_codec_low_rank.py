@@ -179,6 +179,26 @@ def test_the_busiest_link_carries_the_width(N, bits) -> None:
     assert 0.9 < sent_bits / (bits * 2 * (N - 1) / N) < 1.25
 
 
+@pytest.mark.parametrize(("owners", "is_swapped"), [((0, 1, 2), True), ((0, 1), False)])
+def test_a_last_bucket_of_one_tile_is_swapped_if_all_can_reach_each_other(owners, is_swapped):
+    draw = torch.Generator().manual_seed(0)
+    means = [GradientMean([torch.zeros(256, 256) for _ in range(3)]) for _ in range(3)]
+    lacking = 0
+    for _ in range(4):
+        for mean in means:
+            for p in mean.params:
+                p.grad = torch.randn(p.shape, generator=draw)
+            lacking += gradients_of(mean)
+        exchange = Exchange(means, 1, owners)
+        exchange.run()
+        lacking -= 3 * gradients_of(means[0])
+        assert all(gradients_of(each).equal(gradients_of(means[0])) for each in means)
+    held = exchange.held.items()
+    scattered = {key[3] // 2 for key, messages in held if key[1] == Kind.SHARD and messages}
+    assert scattered == ({1, 2} if is_swapped else {0, 1, 2})
+    assert_is_held(sum(map(residual_of, means)), lacking, roundings=4)
+
+
 def test_large_models_keep_their_width_and_a_bounded_rank() -> None:
     layer = [(4096, 4096)] * 4 + [(11008, 4096)] * 2 + [(4096, 11008), (4096,)]
     shapes = [TensorShape.of(each) for each in [(32001, 4096), *layer * 32]]
@@ -240,7 +260,7 @@ def test_an_overflow_skips_the_step_and_changes_no_state(N, owners, tensor, valu
 
 
 @pytest.mark.parametrize(
-    ("owners", "kind"), [((), Kind.SHARD), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
+    ("owners", "kind"), [((), Kind.SUM), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
 )
 @pytest.mark.parametrize(
     "damage", [lambda d: d[:-1], lambda d: d + b"x", lambda d: d[:-4] + b"\xff" * 3 + d[-1:]]

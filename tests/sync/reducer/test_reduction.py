@@ -127,7 +127,7 @@ def test_an_invalid_or_foreign_frame_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("owners", "kind"), [((), Kind.SHARD), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
+    ("owners", "kind"), [((), Kind.SUM), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
 )
 @pytest.mark.parametrize(
     "damage",
@@ -174,7 +174,8 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners, changed) ->
                 BackwardOverlap().pass_begins(reduction, Contribution(1.0))
             model(torch.randn(5, 20)).square().sum().backward()
         early = {kind for (_, kind, _, _), held in exchange.held.items() if held}
-        assert (Kind.SHARD in early, Kind.SUM in early) == (overlaps, overlaps and 2 in owners)
+        assert (Kind.SHARD in early) == (overlaps and bool(owners))
+        assert (Kind.SUM in early) == (overlaps and owners != (0,))
         for layer in changed:
             models[1][layer].weight.grad.data.mul_(2)
         assert exchange.run()[1].header.gradient.changed == tuple(changed if overlaps else [])

@@ -14,7 +14,7 @@ from thinwire.algorithm.default_method.sample import PerTensor
 
 STABLE_STEP_SIZE = 2.0
 """Up to this step size, a lookahead of a half keeps any delay stable; see
-docs/concepts/local-steps.md."""
+docs/architecture.md."""
 
 
 def fractions(step_sizes: PerTensor) -> PerTensor:

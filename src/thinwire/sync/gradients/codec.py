@@ -32,7 +32,14 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
-from thinwire.kernels.gradient_format import BLOCK, FLOAT_BITS, Sections, blocks_of, sections_of
+from thinwire.kernels.gradient_format import (
+    BLOCK,
+    FLOAT_BITS,
+    Sections,
+    blocks_of,
+    body_bytes,
+    sections_of,
+)
 from thinwire.kernels.gradient_tiles import (
     MeanScaling,
     PendingGradient,
@@ -94,8 +101,14 @@ class DenseCodec:
         self._tiling = tiling
         self._part = lru_cache(MAX_CACHED_PARTS)(tiling.part)
 
-    def encode(self, gradient: BucketGradient, step: int) -> Tensor:
-        """Returns the body of u, in which an overflow is marked. `step` seeds random numbers."""
+    def encode(self, gradient: BucketGradient, step: int, owned: range = range(0)) -> Tensor:
+        """Returns the body of u, in which an overflow is marked.
+
+        Args:
+            gradient: the bucket's gradient.
+            step: seeds random numbers.
+            owned: the blocks that this machine sums. It never sends them, so they may be zeros.
+        """
         pending = _pending(self._bucket, self._tiling, gradient)
         return _encode(self._bucket, pending, self.bits)
 
@@ -170,8 +183,16 @@ class LowRankCodec:
         self.blocks = self._layout.blocks
         self.cuts = [*self._dense.cuts, *self._layout.tile_ends()]
 
-    def encode(self, gradient: BucketGradient, step: int) -> Tensor:
-        return self.encode_sum(gradient, step, range(self.blocks), ())
+    def encode(self, gradient: BucketGradient, step: int, owned: range = range(0)) -> Tensor:
+        if not owned:
+            return self.encode_sum(gradient, step, range(self.blocks), ())
+        size = body_bytes(BLOCK * len(owned), FACTOR_BITS)
+        bodies = [host.empty(size, torch.uint8, self._bucket.device).zero_()]
+        if owned.start:
+            bodies.insert(0, self.encode_sum(gradient, step, range(owned.start), ()))
+        if owned.stop < self.blocks:
+            bodies.append(self.encode_sum(gradient, step, range(owned.stop, self.blocks), ()))
+        return _joined(bodies)
 
     def encode_sum(
         self, gradient: BucketGradient, step: int, blocks: range, addends: Sequence[Sections]
@@ -183,11 +204,7 @@ class LowRankCodec:
             bodies.append(self._dense.encode_sum(gradient, step, shard.dense, dense_addends))
         if shard.stacks:
             bodies.append(self._encode_tiles(gradient, step, shard.stacks, tile_addends))
-        if len(bodies) == 1:
-            return bodies[0]
-        # A body has all codes before all scales.
-        codes, scales = zip(*(sections_of(body, FACTOR_BITS) for body in bodies), strict=True)
-        return torch.cat([*codes, *scales])
+        return _joined(bodies)
 
     def apply(
         self,
@@ -219,7 +236,8 @@ class LowRankCodec:
         if own.body is None:
             sent = self._matrices_of(None)
         else:
-            sent = self._matrices_of(self._split([own.body], self._dense.blocks)[1][0])
+            _, (own_tiles,) = self._split([own.body], self._dense.blocks)
+            sent = self._matrices_of(own_tiles, skipped=shard.stacks)
         # An owner has sent the sum, less what the others have contributed to it.
         for stack in shard.stacks:
             sent.copy_stack(sums, stack)
@@ -256,8 +274,8 @@ class LowRankCodec:
                 for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
                     tiles.add(tile_numbers, u, sign)
 
-    def _matrices_of(self, body: Sections | None) -> MatrixCopy:
-        """Decodes all tiles of a body; None stands for zeros."""
+    def _matrices_of(self, body: Sections | None, skipped: Sequence[Stack] = ()) -> MatrixCopy:
+        """Decodes a body's tiles, where None stands for zeros. The caller overwrites `skipped`."""
         blocks, device = self._matrices.blocks, self._bucket.device
         numbers = host.scratch(BLOCK * blocks, device=device)
         matrices = MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
@@ -267,7 +285,8 @@ class LowRankCodec:
         stacks = self._layout.stacks
         with self._in_float32():
             for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
-                tiles.write(tile_numbers, matrices)
+                if tiles.stack not in skipped:
+                    tiles.write(tile_numbers, matrices)
         return matrices
 
     def _apply_matrices(
@@ -323,6 +342,14 @@ def _pending(
 def _encode(bucket: Bucket, pending: PendingGradient, bits: int) -> Tensor:
     is_unbiased = bucket.is_unbiased or bits >= MIN_UNBIASED_BITS
     return kernels.active(bucket.device).encode_gradient(pending, bits, is_unbiased)
+
+
+def _joined(bodies: Sequence[Tensor]) -> Tensor:
+    """Returns one body with the blocks of several. A body has all codes before all scales."""
+    if len(bodies) == 1:
+        return bodies[0]
+    codes, scales = zip(*(sections_of(body, FACTOR_BITS) for body in bodies), strict=True)
+    return torch.cat([*codes, *scales])
 
 
 def _tiling_of_numbers(stacks: Sequence[Stack]) -> Tiling:

@@ -99,20 +99,20 @@ class FactoredTiles:
     """
 
     def __init__(self, stack: Stack) -> None:
-        self._stack = stack
+        self.stack = stack
         self._sides = [stack.shape.rows, stack.shape.columns]
 
     def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
         """Writes the factors of the tiles in `u` into (tiles, tile_numbers)."""
-        matrices = _for_products(u.view(self._stack))
+        matrices = _for_products(u.view(self.stack))
         row_scales, column_scales = _scales(matrices)
 
         def times(vectors: Tensor, other: Tensor) -> Tensor:
             return torch.bmm(vectors.to(other.dtype), other).float()
 
-        shape = self._stack.kept, self._stack.shape.columns
+        shape = self.stack.kept, self.stack.shape.columns
         Q = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
-        extra_iterations = 1 if self._stack.kept <= MAX_CHEAP_RANK else 0
+        extra_iterations = 1 if self.stack.kept <= MAX_CHEAP_RANK else 0
         for _ in range(POWER_ITERATIONS + extra_iterations):
             P = _orthonormal(times(Q / column_scales, matrices.mT).div_(row_scales))
             Q = times(P / row_scales, matrices).div_(column_scales)
@@ -128,15 +128,15 @@ class FactoredTiles:
     def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
         """Adds the matrices that (tiles, tile_numbers) stand for to `u`, or subtracts them."""
         P, Q = self._decode(numbers)
-        u.view(self._stack).baddbmm_(P.mT, Q, alpha=sign)
+        u.view(self.stack).baddbmm_(P.mT, Q, alpha=sign)
 
     def write(self, numbers: Tensor, u: MatrixCopy) -> None:
         """Overwrites the tiles in `u` with those matrices."""
         P, Q = self._decode(numbers)
-        torch.bmm(P.mT, Q, out=u.view(self._stack))
+        torch.bmm(P.mT, Q, out=u.view(self.stack))
 
     def _as_factors(self, numbers: Tensor) -> Tensor:
-        return numbers.view(self._stack.tiles, self._stack.kept, -1)
+        return numbers.view(self.stack.tiles, self.stack.kept, -1)
 
     def _decode(self, numbers: Tensor) -> tuple[Tensor, ...]:
         """Returns both factors, rounded so that their product is exact."""
@@ -153,29 +153,29 @@ class TableRows:
     """
 
     def __init__(self, stack: Stack) -> None:
-        self._stack = stack
+        self.stack = stack
 
     def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
-        tables = u.view(self._stack)
+        tables = u.view(self.stack)
         marks, rows = self._marks_and_rows(numbers)
         norms = vector_norm(tables, dim=2)
         # A NaN counts as the largest norm, so an overflow is always sent.
-        indices = norms.topk(self._stack.kept, sorted=False).indices.sort().values
+        indices = norms.topk(self.stack.kept, sorted=False).indices.sort().values
         marks.scatter_(1, indices, 1.0)
         torch.gather(tables, 1, indices[:, :, None].expand_as(rows), out=rows)
         # A row's norm is its root mean square times sqrt(columns).
-        least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self._stack.shape.columns**0.5)
+        least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self.stack.shape.columns**0.5)
         rows.masked_fill_((norms.gather(1, indices) < least)[:, :, None], 0.0)
 
     def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
         indices, rows = self._decode(numbers)
-        tables = u.view(self._stack)
+        tables = u.view(self.stack)
         places = indices[:, :, None].expand_as(rows)
         tables.scatter_(1, places, tables.gather(1, places).add_(rows, alpha=sign))
 
     def write(self, numbers: Tensor, u: MatrixCopy) -> None:
         """Writes only the blocks that hold a sent row, and marks all others as zeros."""
-        stack = self._stack
+        stack = self.stack
         indices, rows = self._decode(numbers)
         marks = u.blocks_of_tables(stack).zero_()
         # The blocks that each sent row may touch: one more than it fills, as it may be unaligned.
@@ -192,17 +192,17 @@ class TableRows:
         """Returns the indices of the sent rows, and those rows."""
         marks, rows = self._marks_and_rows(numbers)
         # A stable sort puts the marked rows first, in order. Unlike `nonzero`, it needs no sync.
-        return marks.eq(0).byte().argsort(stable=True)[:, : self._stack.kept], rows
+        return marks.eq(0).byte().argsort(stable=True)[:, : self.stack.kept], rows
 
     def _typical_peak(self, u: MatrixCopy) -> Tensor:
         """Returns (tiles, 1): the geometric mean over the blocks that have a gradient, or NaN."""
-        peaks = u.blocks_of_tables(self._stack)
+        peaks = u.blocks_of_tables(self.stack)
         is_used = peaks > 0
         logarithms = peaks.where(is_used, 1).log_().sum(1, keepdim=True)
         return logarithms.div_(is_used.sum(1, keepdim=True)).exp_()
 
     def _marks_and_rows(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
-        stack = self._stack
+        stack = self.stack
         rows = numbers[:, -stack.kept * stack.shape.columns :]
         return numbers[:, : stack.shape.rows], rows.view(stack.tiles, stack.kept, -1)
 

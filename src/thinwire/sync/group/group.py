@@ -147,12 +147,10 @@ class StepGroup:
                 reduction = self._new_reduction(mean, bits)
             reduction.mean = mean
             token = self.view.token
-            # A member that fails to complete this exchange can do so from these messages.
-            kept_kinds = (Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD)
             if frames := (yield from self._attempt(reduction, frame(), contribution)):
                 self.notes = 0
                 self.newcomers -= frames.keys()
-                return Exchanged(frames, token, self.mailbox.exchange_ends(token, kept_kinds))
+                return Exchanged(frames, token, self.mailbox.exchange_ends(token))
         return None
 
     def dismiss(self, machines: Collection[int]) -> None:

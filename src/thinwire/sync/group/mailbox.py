@@ -18,6 +18,8 @@ from thinwire.sync.group.view import View
 from thinwire.transport.peers.messages import Call, Connection, Kind, Message, Network, Tag
 
 _ALIVE = ("connecting", "open")
+_FORWARDED = (Kind.FRAME, Kind.SUM)
+"""A member that has failed to complete an exchange can do so from these messages."""
 
 
 class Mailbox:
@@ -141,8 +143,8 @@ class Mailbox:
                 for author in sorted(by_author.keys() - {machine}):
                     self.connections[machine].send(Message(tag, author, by_author[author]))
 
-    def exchange_ends(self, view: int, kept_kinds: Collection[Kind]) -> list[Message]:
-        """Ends an exchange, frees all but `kept_kinds`, and returns the received messages.
+    def exchange_ends(self, view: int) -> list[Message]:
+        """Ends an exchange, frees all but its frames and sums, and returns the received messages.
 
         `view` is the token of the view in which the exchange was completed.
         """
@@ -152,7 +154,7 @@ class Mailbox:
             tag: messages
             for tag, messages in self._messages.items()
             if tag.exchange > ended_exchange
-            or ((tag.exchange, tag.view) == (ended_exchange, view) and tag.kind in kept_kinds)
+            or ((tag.exchange, tag.view) == (ended_exchange, view) and tag.kind in _FORWARDED)
         }
         if len(self.connections) == 1:
             # The only other member never needs its own messages back.

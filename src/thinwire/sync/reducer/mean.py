@@ -43,7 +43,13 @@ from thinwire.sync.gradients.codec import (
     dense_tiling,
 )
 from thinwire.sync.gradients.layout import Budget, shapes_of
-from thinwire.sync.gradients.partition import MAX_BUCKET, MIN_BUCKET, assign_shards, partition
+from thinwire.sync.gradients.partition import (
+    MAX_BUCKET,
+    MIN_BUCKET,
+    assign_shards,
+    is_swap_faster,
+    partition,
+)
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
@@ -156,12 +162,22 @@ class GradientMean:
         self._codecs = {bits: codecs}
         return codecs
 
-    def shards(self, owners: Sequence[int], bits: float) -> list[dict[int, range]]:
-        """Returns, for each bucket, the blocks of its body that each of these owners sums."""
-        key = (bits, *owners)
+    def shards(self, owners: Sequence[int], bits: float, may_swap: bool) -> list[dict[int, range]]:
+        """Returns, for each bucket, the blocks of its body that each of these owners sums.
+
+        A bucket without owners is swapped. `may_swap` is True if all members are among `owners`.
+        """
+        key = (bits, may_swap, *owners)
         if key not in self._shards:
+            codecs = self.codecs(bits)
+            swaps_first = may_swap and is_low_rank(bits)
+            swaps_first &= is_swap_faster(codecs[0].cuts, self.entries[0], len(owners))
             loads = dict.fromkeys(owners, 0)
-            self._shards = {key: [assign_shards(codec.cuts, loads) for codec in self.codecs(bits)]}
+            shards = [
+                {} if swaps_first and not index else assign_shards(codec.cuts, loads)
+                for index, codec in enumerate(codecs)
+            ]
+            self._shards = {key: shards}
         return self._shards[key]
 
     def versions(self, bucket: int) -> object:
@@ -186,13 +202,15 @@ class GradientMean:
         """Returns whether a bucket is worth sending during the backward pass."""
         return self._changes[bucket] < MAX_CHANGES
 
-    def encode(self, bucket: int, bits: float, weight: Weight) -> DeviceBody:
-        """Returns the body of weight * gradients + residual."""
+    def encode(
+        self, bucket: int, bits: float, weight: Weight, owned: range = range(0)
+    ) -> DeviceBody:
+        """Returns the body of weight * gradients + residual; see `DenseCodec.encode`."""
         codec = self.codecs(bits)[bucket]
         gradient = self._buckets[bucket].read(self.gradients(bucket), self._factor(weight))
         if self._keeps_copies:
             self._copies[bucket] = gradient
-        return DeviceBody(codec.encode(gradient, self._steps), codec.bits, self._side)
+        return DeviceBody(codec.encode(gradient, self._steps, owned), codec.bits, self._side)
 
     def sum_shard(
         self, bucket: int, blocks: range, addends: Sequence[Body], bits: float, weight: Weight

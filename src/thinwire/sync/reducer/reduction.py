@@ -4,7 +4,8 @@ To *round* means to encode at the chosen width: element by element, or as low-ra
 result is a *body*. A *frame* is the metadata that a member sends beside its bodies. It has the
 member's *divisor*: the count that its loss averages over, or 0 if it has no share of the batch.
 
-Two members swap their rounded gradients. With more, each *owner* sums one shard of each bucket:
+Two members *swap* their rounded gradients: each sends its body to all, as a SUM of one term. With
+more members, each *owner* sums one shard of each bucket:
 
     u      = factor * gradient + residual      on each member
     SHARD  = round(u)                          to the shard's owner: a reduce-scatter
@@ -16,7 +17,7 @@ Each rounding's error stays in the residual of the member that has made it. Noth
 all messages have arrived, so an attempt can be abandoned at any point.
 
 Cost: if all N members own shards, each sends and receives 2 (N - 1) / N gradients. A single owner
-sends and receives N - 1.
+sends and receives N - 1, and so does each member in a swap, which needs one round instead of two.
 
 A bucket may be sent during the backward pass. If its gradients change afterwards, the member's
 frame says so, and all members reduce the bucket again. On a GPU, the backward pass only queues
@@ -126,7 +127,7 @@ class _SentBucket:
         shard_sum: the body of the shard that this member owns, until that is sent.
         addends: the other members' bodies of that shard.
         total: the sums of all owners.
-        swapped: without owners, the bodies of the other members that have one.
+        swapped: if the bucket has no owners, the bodies of the other members that have one.
     """
 
     number: int
@@ -165,11 +166,14 @@ class Reduction:
         self.mean = mean
         self._bits = bits
         self._code_bits = code_bits(bits)
-        self._machine, self._members, self._owners = roles
+        self._machine = roles.machine
+        self._members = roles.members
         self._everyone = frozenset(roles.members)
         self._mail = mail
         self._layout = mean.layout
-        self._shards = mean.shards(roles.owners, bits)
+        self._shards = mean.shards(
+            roles.owners, bits, may_swap=len(roles.owners) == len(roles.members)
+        )
         self._sent: dict[int, _SentBucket] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _SentBucket] = {}
@@ -191,11 +195,10 @@ class Reduction:
         versions = self._gradient_versions(bucket) if may_change else None
         if may_change:
             self._sent_gradients += self.mean.gradients(bucket)
-        body = (
-            self.mean.encode(bucket, self._bits, contribution.factor)
-            if contribution.factor
-            else None
-        )
+        body = None
+        if contribution.factor:
+            owned = self._shards[bucket].get(self._machine, range(0))
+            body = self.mean.encode(bucket, self._bits, contribution.factor, owned)
         previous = self._sent.get(bucket)
         if previous is not None and previous.body is not None:
             self._staged_bytes -= previous.body.pinned_bytes
@@ -218,7 +221,8 @@ class Reduction:
                 assert sent.shard_sum is not None
                 self._send_sum(sent, sent.shard_sum.on_host())
             if sent.stage is _Stage.GATHERING:
-                missing |= self._receive_sums(bucket, sent)
+                receive = self._receive_sums if self._shards[bucket] else self._receive_swapped
+                missing |= receive(bucket, sent)
             if sent.stage >= _Stage.COMPLETE:
                 del self._pending[bucket]
         return missing
@@ -319,12 +323,12 @@ class Reduction:
                 self._overflows = True
                 sent.stage = _Stage.OVERFLOWN
                 return
-        if not self._owners:
-            data = b"" if body is None else body.packed()
-            self._mail.send(Kind.SHARD, self._layout, sent.number, data, self._members)
-            sent.stage = _Stage.SCATTERING
-            return
         shards = self._shards[bucket]
+        if not shards:
+            data = b"" if body is None else body.packed()
+            self._mail.send(Kind.SUM, self._layout, sent.number, data, self._members)
+            sent.stage = _Stage.GATHERING
+            return
         tail = bytes([sent.contribution.coverage])
         for owner, blocks in shards.items():
             data = tail if body is None or owner == self._machine else body.packed(blocks, tail)
@@ -335,9 +339,13 @@ class Reduction:
         received = self._mail.received(Kind.SHARD, self._layout, sent.number)
         if missing := self._everyone - received.keys():
             return missing
-        if self._owners:
-            sent.shard_sum, body = self._sum(bucket, sent, received)
-            self._send_sum(sent, body)
+        sent.shard_sum, body = self._sum(bucket, sent, received)
+        self._send_sum(sent, body)
+        return missing
+
+    def _receive_swapped(self, bucket: int, sent: _SentBucket) -> Set[int]:
+        received = self._mail.received(Kind.SUM, self._layout, sent.number)
+        if missing := self._everyone - received.keys():
             return missing
         blocks = self._blocks(bucket)
         for machine, data in received.items():
@@ -392,19 +400,45 @@ class Reduction:
         if not counted:
             self.mean.begin_writing({*frames.missing()}, counts)
             return frames
+        if (owner := self._overflown_owner()) is not None:
+            self.mean.skip()
+            info = frames.infos[owner]._replace(overflows=True)
+            return Frames({**frames, owner: frames[owner].with_info(info)})
         divisor = sum([frames.infos[machine].divisor for machine in counted])
         scaling = MeanScaling(in_float32(1 / divisor), loss_scale)
-        if self._owners:
-            return self._apply_sums(frames, counts, scaling)
-        bodies_by_bucket = {
-            bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()
+        swapped = {
+            bucket: self._counted_bodies(sent, counted)
+            for bucket, sent in self._sent.items()
+            if sent.total is None
         }
         self.mean.begin_writing({*frames.missing()}, counts)
         with self.mean.watching_spikes():
-            for bucket, bodies in bodies_by_bucket.items():
-                weight = self._sent[bucket].contribution.factor
-                self.mean.apply(bucket, bodies, self._bits, weight, scaling)
+            for bucket, sent in self._sent.items():
+                weight = sent.contribution.factor
+                if sent.total is None:
+                    self.mean.apply(bucket, swapped[bucket], self._bits, weight, scaling)
+                    continue
+                self.mean.apply_sum(
+                    bucket,
+                    sent.total,
+                    self._bits,
+                    weight=weight if counts else 0.0,
+                    body=sent.body if counts else None,
+                    owned=self._shards[bucket].get(self._machine, range(0)),
+                    addends=sent.addends,
+                    scaling=scaling,
+                )
         return frames
+
+    def _overflown_owner(self) -> int | None:
+        """Returns the first owner whose sum has overflowed, if any."""
+        for bucket, shards in enumerate(self._shards):
+            for owner in shards:
+                if not self._mail.received(Kind.SUM, self._layout, self._sent[bucket].number)[
+                    owner
+                ]:
+                    return owner
+        return None
 
     def _counted_bodies(self, sent: _SentBucket, counted: Sequence[int]) -> list[Body | DeviceBody]:
         bodies: dict[int, Body | DeviceBody] = {**sent.swapped}
@@ -414,28 +448,3 @@ class Reduction:
             return [bodies[machine] for machine in counted]
         except KeyError:
             raise FrameError("a gradient's body is damaged: it has no bytes") from None
-
-    def _apply_sums(self, frames: Frames, counts: bool, scaling: MeanScaling) -> Frames:
-        """Writes the mean from the owners' sums, or skips the step if a sum has overflowed."""
-        for bucket, sent in sorted(self._sent.items()):
-            sums = self._mail.received(Kind.SUM, self._layout, sent.number)
-            for owner in self._shards[bucket]:
-                if not sums[owner]:
-                    self.mean.skip()
-                    info = frames.infos[owner]._replace(overflows=True)
-                    return Frames({**frames, owner: frames[owner].with_info(info)})
-        self.mean.begin_writing({*frames.missing()}, counts)
-        with self.mean.watching_spikes():
-            for bucket, sent in self._sent.items():
-                assert sent.total is not None
-                self.mean.apply_sum(
-                    bucket,
-                    sent.total,
-                    self._bits,
-                    weight=sent.contribution.factor if counts else 0.0,
-                    body=sent.body if counts else None,
-                    owned=self._shards[bucket].get(self._machine, range(0)),
-                    addends=sent.addends,
-                    scaling=scaling,
-                )
-        return frames

@@ -23,7 +23,7 @@ class Kind(IntEnum):
     SHARD = 2
     """The sender's gradient for one shard of a gradient bucket."""
     SUM = 3
-    """The sum of all gradients of the shard that the sender owns."""
+    """The sum of all gradients of the shard that the sender owns; without owners, its own."""
     FRAME = 4
     """Everything besides gradients that a member sends in an exchange."""
     NOTE = 5
