@@ -54,6 +54,10 @@ def test_until_kernels_are_compiled_plain_torch_runs_and_then_they_do(waiting: W
     assert before.topk(v, starts, host.ints([1])).tolist() == [1]
 
 
+def test_gradients_wait_for_no_kernel_but_their_own(waiting: Waiting) -> None:
+    assert kernels.for_gradients(host.CPU) is kernels._table("cpu", host.CPU)
+
+
 def calls(operation: str = "topk") -> tuple[Any, list[str]]:
     ran: list[str] = []
     first = meanwhile.first_calls(
@@ -71,7 +75,7 @@ def test_what_takes_longer_than_compiling_it_is_compiled_here_and_the_log_says_s
         first(torch.empty(0), n, 4, 14)
     assert ran == ["plain", "fast", "fast"]
     (record,) = caplog.records
-    assert "the first steps are slower" in record.getMessage()
+    assert "the first rounds are slower" in record.getMessage()
     assert record.levelname == "INFO"
 
 

@@ -31,10 +31,9 @@ class Thread(Protocol):
 class System:
     """The real operating system."""
 
-    def monotonic(self) -> float:
-        """Returns the seconds of a monotonic clock that all processes of this machine share."""
-        # Before Python 3.13, `monotonic` of Windows ticks every 16 ms, which is too slow for steps.
-        return time.perf_counter()
+    # Before Python 3.13, `time.monotonic` of Windows ticks every 16 ms, too slowly for steps.
+    monotonic = staticmethod(time.perf_counter)
+    """Returns the seconds of a monotonic clock that all processes of this machine share."""
 
     def time(self) -> float:
         """Returns the wall clock, which may be wrong, and differs between machines."""

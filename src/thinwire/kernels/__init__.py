@@ -19,7 +19,7 @@ import importlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from typing import Any
 
 import torch
@@ -49,7 +49,8 @@ from thinwire.kernels.triton_errors import summary
 
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
-    "PendingUpdate", "active", "device_failure", "index_bytes_bound", "mask_bytes", "packed_bytes",
+    "PendingUpdate", "active", "device_failure", "for_gradients",
+    "index_bytes_bound", "mask_bytes", "packed_bytes",
     "usable", "usable_for_gradients", "use", "words_from",
 ]  # fmt: skip
 
@@ -109,7 +110,6 @@ _chosen: ContextVar[str | None] = ContextVar("thinwire_kernels", default=None)
 _open_choices: dict[object, str] = {}
 """The names of all threads' open `use` blocks. CUDA's backward threads inherit no context."""
 OPERATIONS = tuple(field.name for field in fields(Kernels) if field.name != "name")
-GRADIENT_OPERATIONS = ("encode_gradient", "gather_gradient", "apply_gradients")
 
 
 def _choice() -> str | None:
@@ -187,12 +187,6 @@ def _has_plain_gradients(device: torch.device) -> bool:
 
 
 @functools.cache
-def _with_plain_gradients(table: Kernels) -> Kernels:
-    plain = _table("reference", host.CPU)
-    return replace(table, **{name: getattr(plain, name) for name in GRADIENT_OPERATIONS})
-
-
-@functools.cache
 def _default(device: torch.device) -> str:
     """Returns the fastest table that works for vectors on that device, tried once in a process."""
     if device.type == "cuda":
@@ -220,8 +214,7 @@ def active(device: torch.device = host.CPU) -> Kernels:
 
     That is "gpu" for a CUDA device whose kernels work, and "cpu" for any other, unless `use` has
     chosen a table. Until all of "cpu" is compiled, its operations run in plain torch, while another
-    process compiles: see `thinwire.kernels.meanwhile`. On a CUDA device, "cpu" still compresses
-    gradients where they are, with plain torch.
+    process compiles: see `thinwire.kernels.meanwhile`.
 
     Args:
         device: where the vectors are.
@@ -230,9 +223,21 @@ def active(device: torch.device = host.CPU) -> Kernels:
         return _table(chosen, device)
     name = _default(device)
     is_compiling = name == "cpu" and not meanwhile.compiled()
-    table = _uncompiled(device) if is_compiling else _table(name, device)
+    return _uncompiled(device) if is_compiling else _table(name, device)
+
+
+def for_gradients(device: torch.device) -> Kernels:
+    """Like `active`, for `encode_gradient`, `gather_gradient` and `apply_gradients`.
+
+    On a CPU these three are compiled at their first call, which takes a few seconds once for each
+    installation. Compiling all kernels beside the training would slow it down for minutes. On a
+    CUDA device without working kernels, plain torch compresses gradients where they are.
+    """
+    if _open_choices and (chosen := _choice()):
+        return _table(chosen, device)
+    name = _default(device)
     is_plain = name != "gpu" and device.type == "cuda" and _has_plain_gradients(device)
-    return _with_plain_gradients(table) if is_plain else table
+    return _table("reference", host.CPU) if is_plain else _table(name, device)
 
 
 def usable(device: torch.device) -> torch.device:

@@ -33,7 +33,6 @@ from torch import Tensor
 from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
-from thinwire.kernels.gradient_tiles import PendingGradient
 from thinwire.kernels.readiness import OF_THIS_PROCESS, Readiness
 
 LOG = logging.getLogger("thinwire")
@@ -184,7 +183,7 @@ def compiled() -> bool:
 def _explain() -> None:
     """Logs once why the first rounds take long."""
     LOG.info(
-        "the first steps are slower, until the kernels of this installation are compiled, which "
+        "the first rounds are slower, until the kernels of this installation are compiled, which "
         "happens once and takes a few minutes at most. `thinwire doctor --warm` compiles them "
         "before a run"
     )
@@ -239,8 +238,6 @@ def expected_seconds(operation: str, given: tuple[Any, ...]) -> float:
 def _entries(given: Any) -> int:
     if isinstance(given, PendingUpdate):
         return given.anchor.numel()
-    if isinstance(given, PendingGradient):
-        return sum(given.tiling.lengths)
     if isinstance(given, MarkedVector):
         return given.x.numel()
     if isinstance(given, tuple):

@@ -15,9 +15,10 @@ A `StepTimer` measures each `TimedStep`, and `StepTimes` derives the estimates f
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from statistics import fmean, median, pstdev
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 import torch
@@ -189,7 +190,9 @@ class StepTimes:
         rate = self._rate()
         first_rate = self._first_rate or rate
         has_drifted = max(rate / first_rate, first_rate / rate) > MAX_DRIFT
-        spread = pstdev(map(_scaled_seconds, _typical(self.steps))) / rate
+        seconds = [*map(_scaled_seconds, _typical(self.steps))]
+        # `statistics.pstdev` computes with fractions, which takes hundreds of calls.
+        spread = math.dist(seconds, [fmean(seconds)] * len(seconds)) / len(seconds) ** 0.5 / rate
         return bool(self.alone) and not has_drifted and spread <= MAX_SPREAD
 
     def seconds_alone(self) -> float:

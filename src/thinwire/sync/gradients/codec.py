@@ -136,14 +136,14 @@ class DenseCodec:
         """
         sent = None if local_index is None else bodies[local_index]
         pending = _pending(self._bucket, self._tiling, gradient)
-        apply = kernels.active(self._bucket.device).apply_gradients
+        apply = kernels.for_gradients(self._bucket.device).apply_gradients
         apply(pending, sent, bodies, self.bits, scaling)
 
     def apply_sum(
         self, gradient: BucketGradient, total: Sections, own: Contributed, scaling: MeanScaling
     ) -> None:
         """Like `apply`, given the sums of all owners. The residuals keep both roundings' errors."""
-        apply = kernels.active(self._bucket.device).apply_gradients
+        apply = kernels.for_gradients(self._bucket.device).apply_gradients
         # The shards before and after this machine's. There it has sent only its own body.
         for blocks in range(own.owned.start), range(own.owned.stop, self.blocks):
             if blocks:
@@ -253,7 +253,7 @@ class LowRankCodec:
     ) -> Tensor:
         """Returns the body of the factors or table rows of u + addends, for these stacks."""
         device = self._bucket.device
-        gather = kernels.active(device).gather_gradient
+        gather = kernels.for_gradients(device).gather_gradient
         first, tiling = self._window(range(stacks[0].start // BLOCK, blocks_of(stacks[-1].stop)))
         u = MatrixCopy(*gather(_pending(self._bucket, tiling, gradient)), BLOCK * first)
         self._add(addends, stacks, u, 1)
@@ -304,7 +304,7 @@ class LowRankCodec:
             if each
         }
         pending = _pending(self._bucket, self._matrices, gradient)
-        apply = kernels.active(self._bucket.device).apply_gradients
+        apply = kernels.for_gradients(self._bucket.device).apply_gradients
         summed = [bodies[id(term)] for term in terms]
         apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
 
@@ -312,7 +312,7 @@ class LowRankCodec:
         """Returns a body's numbers in float32, by applying it to a scratch gradient."""
         numbers = host.empty(8 * len(body.codes) // FACTOR_BITS, device=self._bucket.device)
         pending = PendingGradient(self._numbers(stacks), [numbers], [None])
-        apply = kernels.active(self._bucket.device).apply_gradients
+        apply = kernels.for_gradients(self._bucket.device).apply_gradients
         apply(pending, None, [body], FACTOR_BITS, MeanScaling(1.0))
         return numbers
 
@@ -341,7 +341,7 @@ def _pending(
 
 def _encode(bucket: Bucket, pending: PendingGradient, bits: int) -> Tensor:
     is_unbiased = bucket.is_unbiased or bits >= MIN_UNBIASED_BITS
-    return kernels.active(bucket.device).encode_gradient(pending, bits, is_unbiased)
+    return kernels.for_gradients(bucket.device).encode_gradient(pending, bits, is_unbiased)
 
 
 def _joined(bodies: Sequence[Tensor]) -> Tensor:
