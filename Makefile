@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm scoreboard table clean
 
 demo: .venv/demo ## a plain script alone, and on two machines with thinwire, DDP and both papers; LINK=1gbit for another link than 100 Mbit/s
 	@$(BIN)/thinwire demo-lan $(if $(filter command line,$(origin LINK)),--link $(LINK))
@@ -103,6 +103,10 @@ types:
 
 warm: .venv/ready ## compile the kernels, which takes one core a minute
 	$(BIN)/thinwire doctor --warm
+
+BANKING77 ?= ../shared/data/text/banking77
+scoreboard: .venv/ready ## as root: every figure of the README, beside the stored one; JOBS="lora demo" chooses some
+	$(BIN)/python -m bench.scoreboard $(JOBS) --data $(BANKING77)
 
 MNIST ?= ../shared/data/mnist
 table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the IDX files

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 
@@ -16,6 +17,11 @@ import torch
 
 from bench import stored
 
+NAME = "drift"
+ABOUT = """\
+Two copies of AdamW clip and apply the same random gradients, but round differently, and their
+weights are never resynchronized. Each cell is the distance between their weights, as a fraction of
+the distance that the weights have moved."""
 STEPS = (10, 100, 1000, 10_000)
 SIZE = 20_000
 DTYPES = ("float32", "bfloat16")
@@ -54,6 +60,13 @@ def weights_of(dtype: str, kind: str, variables: dict[str, str]) -> torch.Tensor
         return torch.load(file)
 
 
+def page(rows: Sequence[stored.Row]) -> list[str]:
+    """Returns the paragraphs and the table of the page."""
+    head = ["weights", "the other machine has", *(f"{n:,} steps" for n in rows[0]["steps"])]
+    lines = [[r["dtype"], r["other"], *(f"{each:.1e}" for each in r["distances"])] for r in rows]
+    return ["# Drift by rounding", ABOUT, stored.table(head, lines), stored.source(rows)]
+
+
 def main() -> None:
     """Stores a row for each dtype and each other machine."""
     first = {dtype: weights_of(dtype, "plain", {}) for dtype in DTYPES}
@@ -63,7 +76,7 @@ def main() -> None:
         shares = (own - other)[1:].norm(dim=1) / (own[1:] - own[0]).norm(dim=1)
         key = {"job": "drift", "dtype": dtype, "other": name}
         found = {"steps": STEPS, "distances": [float(f"{share:.2g}") for share in shares]}
-        stored.store("synchronous", "python -m bench.drift", key, found)
+        stored.store(NAME, "python -m bench.drift", key, found)
 
 
 if __name__ == "__main__":

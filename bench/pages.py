@@ -8,19 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from bench import optimizers, overhead, stored, stored_tables
+from bench import drift, optimizers, overhead, stored, stored_tables
 from bench.gradients import gradients_page, harm_page
-from bench.headline import headline_page, synchronous_page
-from bench.lan import gpu_jobs_page, lan_page
+from bench.headline import headline_page
 from bench.papers import hosts, papers_page
 from bench.peers import peers_page
+from bench.scoreboard import page as scoreboard_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
 OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
-    "synchronous": synchronous_page.page,
-    "lan": lan_page.page,
-    "gpu_jobs": gpu_jobs_page.page,
+    "scoreboard": scoreboard_page.page,
+    "drift": drift.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
     "hosts": hosts.page,
@@ -54,9 +53,8 @@ def main() -> None:
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    headline_picture.draw(stored.rows_of("synchronous"), stored.FOLDER / "headline.png")
-    synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
-    lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
+    headline_picture.draw(stored.rows_of("scoreboard"), stored.FOLDER / "headline.png")
+    scoreboard_page.draw(stored.rows_of("scoreboard"), stored.FOLDER / "scoreboard.png")
     gradients_page.draw(stored.rows_of("gradients"), stored.FOLDER / "gradients.png")
     hosts.draw(stored.rows_of("hosts"), stored.FOLDER / "hosts.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)

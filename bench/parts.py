@@ -64,18 +64,8 @@ def _headline(job: str, minutes: int, options: str = "") -> Part:
 
 IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
-    "synchronous": Part(
-        "synchronous",
-        110,
-        LAB,
-        [
-            "bench.headline.synchronous lora --seeds 0 1 2",
-            "bench.headline.synchronous banking --seeds 0 1 2 --data {text}/banking77",
-            "bench.drift",
-        ],
-    ),
-    "lan": Part("lan", 120, LAB, ["bench.lan.run --seeds 0 1 2"]),
-    "gpu-jobs": Part("gpu_jobs", 70, LAB, ["bench.lan.gpu_jobs --seeds 0 1 2"]),
+    "scoreboard": Part("scoreboard", 55, LAB, ["bench.scoreboard --data {text}/banking77"]),
+    "drift": Part("drift", 1, "", ["bench.drift"]),
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),

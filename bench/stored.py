@@ -103,6 +103,15 @@ def store(
     print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
 
 
+def replace(
+    name: str, command: str, key: Mapping[str, Any], new: Sequence[Row], folder: Path = FOLDER
+) -> None:
+    """Like `store`, for several rows that together replace all those with a key."""
+    with _changing(name, folder) as rows:
+        rows[:] = [row for row in rows if not find([row], **key)]
+        rows += [{**row, "command": command, **origin()} for row in new]
+
+
 def discard_skipped(name: str, folder: Path = FOLDER, **wanted: Any) -> None:
     """Removes an earlier search's trials with these values, which a new one has not repeated."""
     with _changing(name, folder) as rows:

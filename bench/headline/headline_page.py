@@ -25,7 +25,7 @@ FLOPS = 100e12
 
 ABOUT = f"""\
 The measured tables show complete runs with local steps (`--sync updates`), in which the machines
-start together. [Synchronous steps](synchronous.md) have their own page.
+start together. Synchronous steps are on [the scoreboard](scoreboard.md).
 A machine is a network namespace with one CPU thread, and no step sleeps. The link has
 {RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. The script's command is the same on
 one machine and, with thinwire, on two.

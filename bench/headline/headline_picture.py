@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, median
 
-from bench.headline.headline_page import ALONE
-from bench.headline.synchronous_page import FAST_LINK
+from bench.scoreboard.jobs import ALONE, THINWIRE
 from bench.stored import Row, find
 
-STYLES = {ALONE: ("#b4b4b4", 6.0), FAST_LINK: ("#0072b2", 1.8)}
+STYLES = {ALONE: ("#b4b4b4", 6.0), THINWIRE: ("#0072b2", 1.8)}
 
 
 def seconds_of(rows: Sequence[Row], method: str) -> float:
@@ -19,7 +18,7 @@ def seconds_of(rows: Sequence[Row], method: str) -> float:
 
 
 def draw(rows: Sequence[Row], file: Path) -> None:
-    """Writes the picture, from the rows of synchronous steps."""
+    """Writes the picture, from the scoreboard's rows."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8, 2.9), dpi=110, layout="constrained")

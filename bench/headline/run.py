@@ -24,7 +24,6 @@ from statistics import fmean
 
 from bench import stored
 from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
-from bench.headline.synchronous_page import HALVES
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
 from thinwire.cli.invitation import VARIABLE
@@ -32,6 +31,7 @@ from thinwire.cli.invite import invitation_in, key_of_listener
 from thinwire.cli.signals import run_program
 from thinwire.transport.listener.address import Address
 
+HALVES = "two unconnected halves"
 MODELS = {
     "lora": "HuggingFaceTB/SmolLM2-135M",
     "banking": "sentence-transformers/all-MiniLM-L6-v2",
@@ -105,7 +105,8 @@ def measure(
             finally:
                 sys.stderr.write(log.read_text())
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
-        assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
+        models = {each["model"] for each in found if "model" in each}
+        assert len(models) == 1 or method == HALVES, "the models differ"
         scores = {name: round(found[0][name], 4) for name in SCORES if name in found[0]}
         if method == UNTRAINED:
             return scores
@@ -115,7 +116,8 @@ def measure(
         if "losses" in found[0]:
             halves = zip(*(each["losses"] for each in found), strict=True)
             scores["losses"] = [round(fmean(each), 5) for each in halves]
-            scores["bits"] = jobs.bits_in(log.read_text())
+        if bits := jobs.bits_in(log.read_text()):
+            scores["bits"] = bits
         return {
             **({"told": told[0]} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),

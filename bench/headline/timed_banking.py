@@ -8,13 +8,17 @@ import os
 import time
 from pathlib import Path
 
+import torch
 import transformers as hf
+
+from bench.headline import ddp_options
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--model", required=True)
 parser.add_argument("--data", type=Path, required=True, help="holds train.csv and test.csv")
 parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--samples", type=int, help="of each file; by default all")
+parser.add_argument("--steps", type=int, default=-1, help="by default those of an epoch")
 parser.add_argument("--lr", type=float, default=2e-4)
 parser.add_argument("--batch", type=int, default=32, help="the samples of a step on each rank")
 parser.add_argument("--accumulation", type=int, default=1)
@@ -23,7 +27,9 @@ parser.add_argument("--untrained", action="store_true", help="only score the mod
 parser.add_argument(
     "--pace", type=float, nargs=2, default=(0, 0), help="a micro-batch's least seconds, by machine"
 )
+ddp_options.add_options(parser)
 given = parser.parse_args()
+ddp_options.apply_options(given)
 
 
 class TimedTrainer(hf.Trainer):
@@ -45,8 +51,13 @@ def rows_of(name: str) -> list[list[str]]:
         return list(csv.reader(file))[1:][: given.samples]
 
 
-def accuracy(found: hf.EvalPrediction) -> dict[str, float]:
-    return {"accuracy": float((found.predictions.argmax(1) == found.label_ids).mean())}
+def scores_of(found: hf.EvalPrediction) -> dict[str, float]:
+    # Under DDP, the `Trainer`'s own loss for this model is multiplied by the number of ranks.
+    logits, labels = map(torch.from_numpy, (found.predictions, found.label_ids))
+    return {
+        "accuracy": (logits.argmax(1) == labels).float().mean().item(),
+        "entropy": torch.nn.functional.cross_entropy(logits, labels).item(),
+    }
 
 
 hf.set_seed(given.seed)
@@ -65,6 +76,9 @@ model.get_input_embeddings().requires_grad_(not given.frozen_embeddings)
 arguments = hf.TrainingArguments(
     output_dir="out",
     num_train_epochs=1,
+    max_steps=given.steps,
+    ddp_find_unused_parameters=False,
+    per_device_eval_batch_size=32,
     per_device_train_batch_size=given.batch // given.accumulation,
     gradient_accumulation_steps=given.accumulation,
     learning_rate=given.lr,
@@ -76,13 +90,13 @@ arguments = hf.TrainingArguments(
     report_to=[],
 )
 collator = hf.DataCollatorWithPadding(tokenizer)
-trainer = TimedTrainer(model, arguments, collator, train, test, compute_metrics=accuracy)
+trainer = TimedTrainer(model, arguments, collator, train, test, compute_metrics=scores_of)
 if not given.untrained:
     trainer.train()
 trainer.save_model("model")
 found = {"began": trainer.began, "saved": time.time()}
 scores = trainer.evaluate()
-found |= {"loss": scores["eval_loss"], "accuracy": scores["eval_accuracy"]}
+found |= {"loss": scores["eval_entropy"], "accuracy": scores["eval_accuracy"]}
 file = Path("model/model.safetensors")
 if file.exists():
     found["model"] = hashlib.sha256(file.read_bytes()).hexdigest()

@@ -3,12 +3,11 @@
 import hashlib
 import json
 import time
-from functools import partialmethod
 from pathlib import Path
 
-from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
+from bench.headline import ddp_options
 from examples.finetune import make_trainer, parser
 from recipes.gpt.gpt_muon import MuonAndAdamW
 
@@ -23,14 +22,10 @@ class FirstStep(TrainerCallback):
 
 
 parser.add_argument("--muon", action="store_true")
-parser.add_argument("--ddp", action="store_true")
+ddp_options.add_options(parser)
 parser.add_argument("--each-step", action="store_true", help="writes the loss of each")
 given = parser.parse_args()
-if given.ddp:
-    # thinwire does not send weights that are equal already, so DDP need not either.
-    DistributedDataParallel.__init__ = partialmethod(
-        DistributedDataParallel.__init__, init_sync=False, forward_sync_buffers=False
-    )
+ddp_options.apply_options(given)
 trainer = make_trainer(given)
 trainer.args.max_steps = given.samples // (given.accumulation * trainer.args.world_size)
 if given.each_step:

@@ -13,7 +13,6 @@ from typing import Any
 
 from torch import nn
 
-from bench.lan.gpu_jobs_page import GPU_FLOPS, TILE_SIDE
 from thinwire.base import host
 from thinwire.coordination.plans import timer
 from thinwire.sync.costs import estimates
@@ -22,6 +21,9 @@ from thinwire.sync.gradients.tiles import POWER_ITERATIONS
 from thinwire.sync.gradients.widths import is_low_rank
 from thinwire.sync.reducer.mean import GradientMean
 
+GPU_FLOPS = 5e12
+TILE_SIDE = 1024
+"""Low-rank factors are charged at this rate, for square tiles of this size."""
 PRODUCTS = {
     "encode": 2 * POWER_ITERATIONS,
     "apply": 2,

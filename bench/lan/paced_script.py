@@ -13,13 +13,11 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 WIDTH = 256
 LAYERS = 8
 BATCH = 48
 PARAMETERS = LAYERS * WIDTH**2
-POWER_RANK = 8
 
 
 class Step(NamedTuple):
@@ -82,21 +80,9 @@ class PacedModel(nn.ModuleList):
         return x
 
 
-def under_ddp(model: nn.Module, way: str) -> nn.Module:
+def under_ddp(model: nn.Module) -> nn.Module:
     dist.init_process_group("gloo")
-    # With several buckets, PowerSGD's callbacks wait for each other in Gloo's threads.
-    megabytes = 25 if way == "powersgd" else 0.25
-    ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=megabytes, init_sync=False)
-    if way == "float16":
-        ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    elif way == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, POWER_RANK, start_powerSGD_iter=2)
-        ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    elif way == "hook":
-        import thinwire as tw
-
-        ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)
-    return ddp
+    return nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.25, init_sync=False)
 
 
 def loss_of(model: nn.Module, x: Tensor) -> Tensor:
@@ -104,7 +90,7 @@ def loss_of(model: nn.Module, x: Tensor) -> Tensor:
 
 
 def steps_of(model: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
-    """Yields after each step of a script for one machine."""
+    """Yields before the first step and after each step, in a script for one machine."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
     loader = torch.utils.data.DataLoader(rows, BATCH // step.passes)
     if step.has_trainer:
@@ -112,6 +98,7 @@ def steps_of(model: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
 
         accelerator = Accelerator(cpu=True, gradient_accumulation_steps=step.passes)
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        yield
         for x in loader:
             with accelerator.accumulate(model):
                 accelerator.backward(loss_of(model, x))
@@ -120,6 +107,7 @@ def steps_of(model: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
             if accelerator.sync_gradients:
                 yield
         return
+    yield
     for number, x in enumerate(loader, 1):
         (loss_of(model, x) / step.passes).backward()
         if number % step.passes == 0:
@@ -132,6 +120,7 @@ def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
     """The same under DDP, whose ranks take whole passes if a trainer accumulates them."""
     optimizer = torch.optim.AdamW(ddp.parameters(), lr=1e-3, fused=True)
     passes = max(1, step.passes // dist.get_world_size()) if step.has_trainer else step.passes
+    yield
     for batch in rows.split(BATCH):
         for number, x in enumerate(batch[dist.get_rank() :: dist.get_world_size()].chunk(passes)):
             with ddp.no_sync() if number < passes - 1 else nullcontext():
@@ -142,7 +131,7 @@ def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
 
 
 def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
-    """Returns the seconds and the bytes of a step in the second half, and the fall of the loss."""
+    """Returns the seconds of a step in the second half, the run's span, and the loss's fall."""
     torch.manual_seed(seed)
     model = PacedModel(step)
     if step.scale and "THINWIRE_MACHINE" in os.environ:
@@ -154,12 +143,11 @@ def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
     with torch.no_grad():
         first_loss = loss_of(model.eval(), held_out).item()
     model.train()
-    if "RANK" in os.environ:
-        loop = steps_of_rank(under_ddp(model, way), rows, step)
+    if way == "ddp":
+        loop = steps_of_rank(under_ddp(model), rows, step)
     else:
         loop = steps_of(model, rows, step)
-    counter = Path("/sys/class/net/eth0/statistics/tx_bytes")
-    marks = [(time.monotonic(), int(counter.read_text()) if step.seconds else 0) for _ in loop]
+    marks = [time.monotonic() for _ in loop]
     torch.save(model.state_dict(), os.devnull)
     with torch.no_grad():
         learned = first_loss - loss_of(model.eval(), held_out).item()
@@ -167,8 +155,8 @@ def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
         dist.barrier()
         dist.destroy_process_group()
     half = steps // 2
-    seconds, sent = ((b - a) / half for a, b in zip(marks[-2 - half], marks[-2], strict=True))
-    return {"seconds": seconds, "sent": sent, "learned": learned}
+    seconds = (marks[-2] - marks[-2 - half]) / half
+    return {"seconds": seconds, "began": marks[0], "ended": marks[-1], "learned": learned}
 
 
 if __name__ == "__main__":

@@ -110,8 +110,8 @@ owner]({SRC}/exchange/two_phase.py): the same bytes, with fewer quantizations.
 and the DDP hook use this paper's idea: a quantized all-reduce without a server, which sends as many
 bytes as the paper's ring. They differ in three ways. They exchange gradients in every step, instead
 of updates after local steps. They quantize twice, instead of at each hop. And their quantizer is
-biased, with error feedback for both quantizations. [A scale model](lan.md) measures them on up to
-16 machines."""
+biased, with error feedback for both quantizations.
+[A scale model](scoreboard.md#scale-models-of-gpu-jobs) measures them on up to 16 machines."""
 MODES = """\
 | preset | [DDP mode](../../docs/guides/run-on-a-cluster.md), \
 and `tw.LocalSGD` on a process group | join mode |

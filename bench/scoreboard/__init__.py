@@ -1,0 +1,1 @@
+"""Measures every figure of the README; `make scoreboard` runs it."""
