@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -91,3 +93,21 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
     assert files[0].read_bytes() == files[1].read_bytes()
     model = peft.PeftModel.from_pretrained(jobs.base(), files[0].parent)
     assert any(p.any() for name, p in model.named_parameters() if "lora_B" in name)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+def test_the_cell_for_two_gpus_prints_its_table_on_a_cpu(tmp_path: Path) -> None:
+    pytest.importorskip("peft")
+    jobs = pytest.importorskip("tests.trainers.finetuning_jobs")
+    jobs.base().save_pretrained(tmp_path)
+    jobs.tokenizer().save_pretrained(tmp_path)
+    page = (ROOT / "docs" / "getting-started" / "install.md").read_text(encoding="utf-8")
+    (script,) = re.findall(r"^!python thinwire/(\S+)$", page, re.MULTILINE)
+    command = [sys.executable, ROOT / script, f"--model={tmp_path}", "--samples=32"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "`thinwire doctor` passes" in done.stdout
+    assert "synchronous steps" in done.stdout
+    alone, together = map(float, re.findall(r"x \| ([\d.]+) \|$", done.stdout, re.MULTILINE))
+    assert together == pytest.approx(alone, rel=0.005)

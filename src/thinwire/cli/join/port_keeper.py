@@ -2,8 +2,8 @@
 
 The launcher serves while its command runs, and after a normal end. If the command fails or is
 preempted, the launcher must exit, so that a loop can restart it. Nor does it wait for machines that
-have stood by, with no share of the samples. A *successor*, a background process that serving.py
-starts, then serves the port.
+have fallen silent, or have stood by with no share of the samples. A *successor*, a background
+process that serving.py starts, then serves the port.
 
 The successor also stays for a while to tell absent machines that the run has ended, if something is
 known to start them again, so that their restart loops end, too. It exits when a new launcher wants
@@ -56,11 +56,14 @@ class PortKeeper:
             self._find_run()
             had_clients = bool(self._running_machines())
             if had_clients and not (has_failed or stopped_by):
-                # A machine that has stood by may need long to reach its end. A successor serves it.
+                # A machine that has stood by may need long to reach its end, and one that misses
+                # its heartbeats is probably dead. A successor serves both.
                 idle = {m for m, hb in self._peer_heartbeats().items() if hb.share == 0}
 
                 def awaited() -> list[int]:
-                    return [m for m in self._running_machines() if m not in idle]
+                    silent_for = self._registry.silent_for
+                    busy = (m for m in self._running_machines() if m not in idle)
+                    return [m for m in busy if silent_for(m) <= timing.TAKEOVER_TIMEOUT]
 
                 self._serve_while(self._running_machines, QUIET_WAIT)
                 if remaining := awaited():
