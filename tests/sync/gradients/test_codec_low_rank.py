@@ -179,24 +179,13 @@ def test_the_busiest_link_carries_the_width(N, bits) -> None:
     assert 0.9 < sent_bits / (bits * 2 * (N - 1) / N) < 1.25
 
 
-@pytest.mark.parametrize(("owners", "is_swapped"), [((0, 1, 2), True), ((0, 1), False)])
-def test_a_last_bucket_of_one_tile_is_swapped_if_all_can_reach_each_other(owners, is_swapped):
-    draw = torch.Generator().manual_seed(0)
-    means = [GradientMean([torch.zeros(256, 256) for _ in range(3)]) for _ in range(3)]
-    lacking = 0
-    for _ in range(4):
-        for mean in means:
-            for p in mean.params:
-                p.grad = torch.randn(p.shape, generator=draw)
-            lacking += gradients_of(mean)
-        exchange = Exchange(means, 1, owners)
-        exchange.run()
-        lacking -= 3 * gradients_of(means[0])
-        assert all(gradients_of(each).equal(gradients_of(means[0])) for each in means)
-    held = exchange.held.items()
-    scattered = {key[3] // 2 for key, messages in held if key[1] == Kind.SHARD and messages}
-    assert scattered == ({1, 2} if is_swapped else {0, 1, 2})
-    assert_is_held(sum(map(residual_of, means)), lacking, roundings=4)
+def test_an_owner_does_not_factor_the_shard_that_it_never_sends() -> None:
+    mean = GradientMean([torch.zeros(256, 256) for _ in range(3)], least=1 << 20)
+    for p in mean.params:
+        p.grad = torch.randn(p.shape, generator=torch.Generator().manual_seed(0))
+    first, owned, last = mean.shards(range(3), 1)[0].values()
+    body = sections_of(mean.encode(0, 1, 1.0, owned).tensor, 4)
+    assert [bool(body.part(4, each).scales.any()) for each in (first, owned, last)] == [1, 0, 1]
 
 
 def test_large_models_keep_their_width_and_a_bounded_rank() -> None:

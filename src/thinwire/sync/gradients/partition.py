@@ -146,18 +146,3 @@ def assign_shards(cuts: Sequence[int], loads: dict[int, int]) -> dict[int, range
         loads[owner] += stop - start
         start = stop
     return shards
-
-
-def is_swap_faster(cuts: Sequence[int], entries: int, machines: int) -> bool:
-    """Returns whether the bucket that leaves last should go from each machine straight to all.
-
-    No computation hides that bucket. Owners need two rounds, each as long as the largest shard
-    takes, and a low-rank tile cannot be divided. A swap needs one round with the whole body, and
-    a decoded copy of it for each machine.
-
-    Example:
-        >>> is_swap_faster([0, 2, 80], 100_000, 3), is_swap_faster([0, 30, 60, 80], 100_000, 3)
-        (True, False)
-    """
-    largest_shard = max(stop - start for start, stop in pairwise(cuts))
-    return 2 * largest_shard >= cuts[-1] and machines * entries <= 2 * MAX_BUCKET

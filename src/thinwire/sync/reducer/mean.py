@@ -43,13 +43,7 @@ from thinwire.sync.gradients.codec import (
     dense_tiling,
 )
 from thinwire.sync.gradients.layout import Budget, shapes_of
-from thinwire.sync.gradients.partition import (
-    MAX_BUCKET,
-    MIN_BUCKET,
-    assign_shards,
-    is_swap_faster,
-    partition,
-)
+from thinwire.sync.gradients.partition import MAX_BUCKET, MIN_BUCKET, assign_shards, partition
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
@@ -162,22 +156,12 @@ class GradientMean:
         self._codecs = {bits: codecs}
         return codecs
 
-    def shards(self, owners: Sequence[int], bits: float, may_swap: bool) -> list[dict[int, range]]:
-        """Returns, for each bucket, the blocks of its body that each of these owners sums.
-
-        A bucket without owners is swapped. `may_swap` is True if all members are among `owners`.
-        """
-        key = (bits, may_swap, *owners)
+    def shards(self, owners: Sequence[int], bits: float) -> list[dict[int, range]]:
+        """Returns, for each bucket, the blocks of its body that each of these owners sums."""
+        key = (bits, *owners)
         if key not in self._shards:
-            codecs = self.codecs(bits)
-            swaps_first = may_swap and is_low_rank(bits)
-            swaps_first &= is_swap_faster(codecs[0].cuts, self.entries[0], len(owners))
             loads = dict.fromkeys(owners, 0)
-            shards = [
-                {} if swaps_first and not index else assign_shards(codec.cuts, loads)
-                for index, codec in enumerate(codecs)
-            ]
-            self._shards = {key: shards}
+            self._shards = {key: [assign_shards(codec.cuts, loads) for codec in self.codecs(bits)]}
         return self._shards[key]
 
     def versions(self, bucket: int) -> object:

@@ -17,7 +17,7 @@ Each rounding's error stays in the residual of the member that has made it. Noth
 all messages have arrived, so an attempt can be abandoned at any point.
 
 Cost: if all N members own shards, each sends and receives 2 (N - 1) / N gradients. A single owner
-sends and receives N - 1, and so does each member in a swap, which needs one round instead of two.
+sends and receives N - 1.
 
 A bucket may be sent during the backward pass. If its gradients change afterwards, the member's
 frame says so, and all members reduce the bucket again. On a GPU, the backward pass only queues
@@ -127,7 +127,7 @@ class _SentBucket:
         shard_sum: the body of the shard that this member owns, until that is sent.
         addends: the other members' bodies of that shard.
         total: the sums of all owners.
-        swapped: if the bucket has no owners, the bodies of the other members that have one.
+        swapped: without owners, the bodies of the other members that have one.
     """
 
     number: int
@@ -171,9 +171,7 @@ class Reduction:
         self._everyone = frozenset(roles.members)
         self._mail = mail
         self._layout = mean.layout
-        self._shards = mean.shards(
-            roles.owners, bits, may_swap=len(roles.owners) == len(roles.members)
-        )
+        self._shards = mean.shards(roles.owners, bits)
         self._sent: dict[int, _SentBucket] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _SentBucket] = {}
