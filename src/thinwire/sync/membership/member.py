@@ -178,8 +178,8 @@ class Member:
         if self.guard.asked_bits or self.guard.floor < 1:
             return advice
         return (
-            f"{advice}. Fewer than {format_width(self.guard.floor)} could raise this job's loss, "
-            "so they need --min-bits"
+            f"{advice}. The run goes below {format_width(self.guard.floor)} only if that proves "
+            "harmless for this job's loss, or with --min-bits"
         )
 
     def read_bids(self, is_current: bool = True) -> StoreCoroutine[dict[int, Bid]]:
