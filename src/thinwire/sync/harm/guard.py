@@ -1,8 +1,8 @@
 """Decides from the measured harm how few bits a training tolerates.
 
-A run starts at a safe width, because harm in its first steps lasts. It earns a narrower width while
-the cost stays far below the limit, and gives it up as soon as the cost exceeds the limit. After
-each such failure it waits longer before it tries again.
+A run starts at a safe width, because harm in its first steps lasts. It may use a narrower width
+while the cost stays far below the limit, and gives it up as soon as the cost exceeds the limit.
+After each such failure it waits longer before it tries again.
 
 A *width* is a number of bits per gradient element, and the *floor* is the narrowest one that the
 run may use. A *reading* is the result of a probe, which measures what compression costs the loss;
@@ -23,7 +23,7 @@ LIMIT = 0.015
 """A width that costs more than this share of the loss is given up."""
 LIMIT_BELOW_ONE_BIT = 0.001
 """Factors of a very low rank cost about ten times what a probe shows."""
-EARNED_BELOW = (
+ALLOWED_BELOW = (
     (16, 8, 0.003),
     (8, 4, 0.003),
     (4, 3, 0.003),
@@ -31,14 +31,14 @@ EARNED_BELOW = (
     (3, 1, 0.004),
     (1, 0.5, 0.0004),
 )
-"""A width, a narrower one that it earns, and the size below which its readings must stay."""
+"""A width, a narrower one that it may lead to, and the size below which its readings must stay."""
 MAX_ENERGY = 2.25
 """Independent gradients have an energy of at most 1. With more, they cancel out in the mean, as the
 parts of a full batch do. Their rounding errors do not, and that needs more than the safe width."""
 MIN_READINGS = 6
 FIRST_PATIENCE = 32
 PATIENCE_GROWTH = 4
-"""A width earns the next after so many steps, and each failure multiplies that number."""
+"""The next width is allowed after so many steps, and each failure multiplies that number."""
 INTERVAL = 8
 """Every step is probed after a change of the width and after an alarming reading, else one in 8."""
 SMOOTHING = 8
@@ -51,10 +51,10 @@ class Guard(NamedTuple):
     """The evidence about the harm of compression. Exchanges are named by their index in the group.
 
     Args:
-        floor: the narrowest width that the training has earned.
+        floor: the narrowest width that the training is known to tolerate.
         asked_bits: the user's `--min-bits`, which replaces the floor; 0 without one.
         layout: the `GradientInfo.layout` of the tensors that the evidence is about.
-        patience: the number of steps at one width after which it may earn a narrower one.
+        patience: the number of steps at one width after which a narrower one may be allowed.
         since: the first exchange at the present width.
         readings: the number of readings at the present width.
         cost: their running mean, as a share of the loss.
@@ -85,7 +85,7 @@ class Guard(NamedTuple):
         return age > 0 and (age <= MIN_READINGS or self.is_alarmed or age % INTERVAL == 0)
 
     def prospects(self, bits: float, index: int) -> dict[float, int]:
-        """Returns the widths below the floor, each with the steps after which it may be earned.
+        """Returns the widths below the floor, each with the steps after which it may be allowed.
 
         There are none once a training has had its chance: after a failure, after its patience, or
         if its probes cannot judge it.
@@ -101,7 +101,7 @@ class Guard(NamedTuple):
         if self.patience > FIRST_PATIENCE or age >= full_wait or is_unjudged:
             return {}
         waits = {self.floor: -age}
-        for width, fewer, _ in EARNED_BELOW:
+        for width, fewer, _ in ALLOWED_BELOW:
             if width in waits:
                 waits.setdefault(fewer, waits[width] + full_wait)
         del waits[self.floor]
@@ -114,7 +114,7 @@ class Guard(NamedTuple):
         )
 
     def for_other_tensors(self, layout: int, index: int) -> Guard:
-        """Returns a new guard. Optimizers that take turns, as in a GAN, thus never earn a width."""
+        """Returns a new guard. Optimizers that take turns, as in a GAN, thus keep the safe width."""
         return Guard(asked_bits=self.asked_bits, layout=layout, since=index)
 
     def after(self, readings: Collection[HarmReading], bits: float, index: int) -> Guard:
@@ -142,8 +142,8 @@ class Guard(NamedTuple):
         if index - self.since <= self.patience or guard.readings < MIN_READINGS:
             return guard
         size = math.sqrt(guard.square)
-        earned = [fewer for width, fewer, most in EARNED_BELOW if width == bits and size < most]
-        return guard._replace(floor=min([guard.floor, *earned]))
+        allowed = [fewer for width, fewer, most in ALLOWED_BELOW if width == bits and size < most]
+        return guard._replace(floor=min([guard.floor, *allowed]))
 
     def _with_reading(self, cost: float, energy: float, limit: float) -> Guard:
         weight = 1 / min(self.readings + 1, SMOOTHING)
