@@ -99,6 +99,17 @@ def test_the_busiest_link_carries_what_the_choice_of_bits_expects(N, owners) -> 
     assert gradients == pytest.approx(gradients_on_link(N, owners), rel=0.02)
 
 
+def test_buckets_follow_the_model_although_an_optimizer_lists_its_biases_last() -> None:
+    model = torch.nn.Sequential(*(torch.nn.Linear(20, 20) for _ in range(3)))
+    params = [layer.weight for layer in model] + [layer.bias for layer in model]
+    first, second = (
+        GradientMean(params, least=400, modules=modules)
+        for modules in ([model, model[1]], [model[1], model])
+    )
+    assert first.buckets == second.buckets == [[0, 3], [1, 4], [2, 5]]
+    assert first.layout == second.layout != GradientMean(params, least=400).layout
+
+
 def test_a_frame_reads_back_with_and_without_its_extras() -> None:
     info = GradientInfo(
         7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, joined_at=1, passes=9

@@ -7,9 +7,11 @@ blocks, which one machine, the shard's *owner*, sums for all.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Iterable, Sequence
+from itertools import chain, pairwise
 from typing import NamedTuple
+
+from torch import Tensor, nn
 
 from thinwire.sync.gradients.layout import TensorShape, body_order
 
@@ -57,6 +59,29 @@ def partition(
             ]
             buckets.append((tensors, pieces))
     return buckets
+
+
+def partition_in_order(
+    shapes: Sequence[TensorShape], order: Sequence[int], least: int, most: int
+) -> list[tuple[list[int], list[Piece]]]:
+    """Like `partition`, with buckets of tensors that follow each other in `order`."""
+    return [
+        ([order[n] for n in tensors], [each._replace(tensor=order[each.tensor]) for each in pieces])
+        for tensors, pieces in partition([shapes[index] for index in order], least, most)
+    ]
+
+
+def model_order(params: Sequence[Tensor], modules: Iterable[nn.Module]) -> list[int]:
+    """Returns the indices of `params` in the order in which their modules list them.
+
+    Gradients arrive in about the reverse of that order. An optimizer may list all biases last, as
+    a `Trainer`'s does, and their bucket would then wait for the end of the backward pass.
+    """
+    indices = {id(p): index for index, p in enumerate(params)}
+    by_module = [[indices[id(p)] for p in m.parameters() if id(p) in indices] for m in modules]
+    # Machines may have found their modules in different orders. A larger one may contain another.
+    by_module.sort(key=lambda own: (min(own, default=0), -len(own), own))
+    return [*dict.fromkeys(chain(*by_module, range(len(params))))]
 
 
 def split_into_buckets(

@@ -114,7 +114,7 @@ class Guard(NamedTuple):
         )
 
     def for_other_tensors(self, layout: int, index: int) -> Guard:
-        """Returns a new guard. Optimizers that take turns, as in a GAN, thus keep the safe width."""
+        """Returns a new guard. Optimizers that take turns, as in a GAN, keep the safe width."""
         return Guard(asked_bits=self.asked_bits, layout=layout, since=index)
 
     def after(self, readings: Collection[HarmReading], bits: float, index: int) -> Guard:

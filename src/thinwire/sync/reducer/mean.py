@@ -43,7 +43,13 @@ from thinwire.sync.gradients.codec import (
     dense_tiling,
 )
 from thinwire.sync.gradients.layout import Budget, shapes_of
-from thinwire.sync.gradients.partition import MAX_BUCKET, MIN_BUCKET, assign_shards, partition
+from thinwire.sync.gradients.partition import (
+    MAX_BUCKET,
+    MIN_BUCKET,
+    assign_shards,
+    model_order,
+    partition_in_order,
+)
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
@@ -66,7 +72,7 @@ class GradientMean:
         optimizer: the number of their optimizer.
         least, most: the minimum and the maximum number of elements in a bucket.
         on_host: whether the residuals must stay off the tensors' GPU.
-        modules: the modules that hold the tensors, used to find the embedding tables.
+        modules: the modules that hold the tensors, which give their order and the embedding tables.
         is_unbiased: how scales are fitted; see `needs_unbiased_scale`.
 
     Attributes:
@@ -89,12 +95,14 @@ class GradientMean:
         is_unbiased: bool = True,
     ) -> None:
         self.params = list(params)
+        modules = list(modules)
         self.shapes = shapes_of(params, modules)
-        self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)])).encode())
+        order = model_order(params, modules)
+        self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)], order)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the residual.
         self._device = host.CPU if on_host else codec_device(common_device(params[:1]))
         self.residuals = new_residuals([p.numel() for p in params], self._device)
-        parts = partition(self.shapes, least, most)
+        parts = partition_in_order(self.shapes, order, least, most)
         self._buckets = [Bucket(pieces, self.residuals, is_unbiased) for _, pieces in parts]
         self._tilings = [dense_tiling(bucket) for bucket in self._buckets]
         self.buckets = [tensors for tensors, _ in parts]
