@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
 
 import pytest
 
 from bench import ROOT, pages, stored, tuning
 from bench.headline import headline_picture
-from bench.lan import lan_page
+from bench.scoreboard import page as scoreboard
+from bench.scoreboard.jobs import DDP, THINWIRE
 from tests.repository.recipes import RECIPES
 
 
@@ -38,27 +38,35 @@ def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None
 def test_the_readme_has_the_stored_figures() -> None:
     text = (ROOT / "README.md").read_text(encoding="utf-8")
     claims = re.findall(r"\[(\d[^]]*)\]\((bench/results/\w+\.md)", text)
-    assert len(claims) >= 4
+    assert len(claims) >= 2
     for claim, page in claims:
         held = set(re.findall(r"\d+(?:\.\d+)?", (ROOT / page).read_text(encoding="utf-8")))
         assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
-    (picture,) = re.findall(r"!\[.*", text)
-    rows = stored.rows_of(lan_page.NAME)
-    runs = (stored.find(rows, machines=8, way=way) for way in ("default", "ddp"))
-    speedups = [f"{median(row['speedup'] for row in each):.2f}" for each in runs]
-    assert re.findall(r"(\d+\.\d+)x", picture) == speedups
+    assert {page for _, page in claims} == {f"bench/results/{scoreboard.NAME}.md"}
 
 
-def test_the_readme_has_the_stored_table_of_jobs() -> None:
-    table = pages.gpu_jobs_page.overview(stored.rows_of("gpu_jobs"))
-    assert table in (ROOT / "README.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize(
+    ("speedup", "loss_ratio", "has_fallen"),
+    [(1.75, 1.01, False), (1.6, 1.0, True), (1.9, 1.03, True)],
+)
+def test_the_scoreboard_marks_a_slower_run_and_a_higher_loss(
+    speedup, loss_ratio, has_fallen
+) -> None:
+    earlier = [
+        {"job": "lora", "method": method, "speedup": 1.8, "loss_ratio": 1.0}
+        for method in (THINWIRE, DDP)
+    ]
+    rows = [{**row, "speedup": speedup, "loss_ratio": loss_ratio} for row in earlier]
+    _, own, of_ddp = scoreboard.comparison(rows, earlier).splitlines()
+    assert f"{speedup:.2f}x   1.80x" in own
+    assert ("FALLEN" in own, "FALLEN" in of_ddp) == (has_fallen, False)
 
 
 def test_the_picture_of_the_lora_tutorial_has_the_stored_times() -> None:
     text = (ROOT / "docs/getting-started/fine-tune-with-lora.md").read_text(encoding="utf-8")
     (picture,) = re.findall(r"!\[.*", text)
     times = (
-        headline_picture.seconds_of(stored.rows_of("synchronous"), m)
+        headline_picture.seconds_of(stored.rows_of(scoreboard.NAME), m)
         for m in headline_picture.STYLES
     )
     assert re.findall(r"(\d+) s\b", picture) == [f"{each:.0f}" for each in times]

@@ -45,7 +45,7 @@ def install(awaits: int = 0, dies: int = 0) -> None:
                     break
                 time.sleep(0.1)
         # Without times, no busy host changes the bits or the shares.
-        session._replica.times.steps.clear()
+        session._replica.estimator.times.steps.clear()
         return assign_share(session, cut, data)
 
     Session.assign_share = paced
