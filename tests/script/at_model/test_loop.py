@@ -62,14 +62,14 @@ WITHIN_A_BATCH = [
 ]
 
 
-def reason_for(line, file, **options):
+def reason_for(line, file, script=SCRIPT, **options):
     class Loader:
         def __iter__(self):
             self.reason = why_loop_looks(**options)
             return iter(())
 
     loader = Loader()
-    file.write_text(SCRIPT.format(line))
+    file.write_text(script.format(line))
     linecache.checkcache(str(file))
     names = {"loader": loader, "args": Namespace(save_images=False), "MODE": "train"}
     names["__name__"] = "__main__"
@@ -93,6 +93,22 @@ def test_the_line_that_looks_is_named(line, tmp_path):
 def test_whole_micro_batches_show_only_in_what_is_kept(line, tmp_path):
     reason = reason_for(line, tmp_path / "train.py", has_whole_batches=True)
     assert bool(reason) == (line in KEEPS)
+
+
+STEPPING_GENERATOR = SCRIPT.replace(
+    "step()\ntrain()", "step()\n        yield\n[0 for _ in train()]"
+)
+WRAPPED_LOADER = (
+    SCRIPT.replace("enumerate(loader)", "enumerate(cycle())").removesuffix("train()\n")
+    + "def cycle():\n    yield from loader\ntrain()\n"
+)
+
+
+@pytest.mark.parametrize("script", [STEPPING_GENERATOR, WRAPPED_LOADER], ids=["loop", "wrapper"])
+def test_a_generator_of_the_script_is_read_like_any_function(script, tmp_path):
+    file = tmp_path / "train.py"
+    assert reason_for("total += loss.item()", file, script) == ""
+    assert reason_for("metric.update(out, y)", file, script).startswith(f"line 13 of {file} ")
 
 
 STEP = """

@@ -79,15 +79,22 @@ def why_loop_looks(has_whole_batches: bool = False) -> str:
         for frame in frames_outside(()):
             if package_of(frame) in OWN_TRAINERS:
                 return ""
-            is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
-            is_wrapper = frame.f_code.co_name in ("__iter__", "__next__") or is_generator
-            if not is_wrapper:
+            if not _only_passes_batches(frame.f_code):
                 taint = _read_frame(frame, taint, has_whole_batches)
             if taint <= Taint.LOSS:
                 return ""
     except Looks as looks:
         return str(looks)
     return ""
+
+
+def _only_passes_batches(code: CodeType) -> bool:
+    """Returns whether a function wraps a loader. A user's generator may be the loop itself."""
+    is_generator = code.co_flags & inspect.CO_GENERATOR
+    if is_generator and not is_of_user(code.co_filename):
+        return True
+    # The function around a comprehension has its source line.
+    return code.co_name in ("__iter__", "__next__", "<genexpr>", "<listcomp>")
 
 
 def why_step_looks(steps: Iterable[tuple[Any, int]], has_whole_batches: bool) -> str:
@@ -374,7 +381,8 @@ class _Reader:
         """Reads a statement whose value is dropped, and which therefore has another effect."""
         call = node.value
         if not isinstance(call, ast.Call):
-            self._result = max(self._result, self._taint(call))  # It may be a `yield`.
+            # It may be a `yield`.
+            self._result = max(self._result, self._entering(node, call))
             return
         name = _name_of(call.func)
         taint = self._entering(node, call)
