@@ -109,7 +109,8 @@ def _scaled_run(job: ScaledJob, method: str, seed: int) -> Row:
     step_alone = step.seconds + alone["seconds"]
     way = "ddp" if method == DDP else "default"
     found, log = run_on_lab(way, job.machines, seed, Scaled(step, steps, rate))
-    whole = max(each["ended"] for each in found) - max(each["began"] for each in found)
+    # The first machine has the result, also if the others have stood by.
+    whole = found[0]["ended"] - max(each["began"] for each in found)
     return {
         "speedup": round(steps * step_alone / whole, 2),
         "steady": round(step_alone / found[0]["seconds"], 2),

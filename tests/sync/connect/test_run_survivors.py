@@ -26,7 +26,7 @@ from pathlib import Path
 from thinwire.sync.connect.session import Session
 
 def untimed(session, *given, assign_share=Session.assign_share):
-    session._replica.estimator.times.steps.clear()  # Without times, no busy host changes the shares.
+    session._replica.estimator.times.steps.clear()  # So no busy host changes the shares.
     return assign_share(session, *given)
 
 Session.assign_share = untimed
