@@ -24,9 +24,12 @@ from typing import Any, NamedTuple
 import torch
 
 from thinwire.base.own_time import OWN_TIME
+from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.streams import has_streams, mark
 from thinwire.base.system import REAL
 
+KERNEL_POLL = 1e-3
+"""The seconds between two polls of a GPU whose queue is awaited."""
 KEPT_STEPS = 32
 MIN_STEPS = 3
 """The minimum number of steps for a meaningful timing."""
@@ -364,3 +367,12 @@ class StepTimer:
 
     def _between(self, start: Any, end: Any) -> float:
         return float(start.elapsed_time(end) / 1e3 if self._has_events else end - start)
+
+
+def time_after_kernels(device: torch.device) -> float:
+    """Waits for the kernels that are queued on a device, and returns the time."""
+    if has_streams(device) and not is_capturing():
+        event = mark(device)
+        while not event.query():
+            REAL.sleep(KERNEL_POLL)
+    return REAL.monotonic()

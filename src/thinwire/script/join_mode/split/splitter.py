@@ -14,11 +14,14 @@ from dataclasses import dataclass, field
 from threading import current_thread, main_thread
 from typing import Any
 
+import torch
 from torch import Tensor
 
+from thinwire.base import host
 from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.system import REAL
 from thinwire.coordination.plans.step_sampler import StepSampler
+from thinwire.coordination.plans.timer import time_after_kernels
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.choice import SplitChoice
 from thinwire.script.join_mode.split.identities import TermNames
@@ -61,12 +64,14 @@ class TrainingRecord:
         carried: watches for a hidden state that the model carries from batch to batch.
         began_at: the time at which the script got its first part; 0 until then.
         first_gradient_at: the time at which the first step's last backward pass ended; else 0.
+        device: where the latest loss was computed.
     """
 
     graphs: LossGraphs = field(default_factory=LossGraphs)
     carried: CarriedStateWatch = field(default_factory=CarriedStateWatch)
     began_at: float = 0.0
     first_gradient_at: float = 0.0
+    device: torch.device = host.CPU
 
 
 class StepSplitter:
@@ -208,6 +213,7 @@ class StepSplitter:
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             step.add_pass(None)
             return
+        self.training.device = loss.device
         graph = self.training.graphs.read(loss, len(step.weights))
         self._reads.pass_begins(graph)
         split = self.choice.split
@@ -233,7 +239,8 @@ class StepSplitter:
             weight = float(self.part.weight if divisor is None else divisor)
             share_losses(self.step.losses, self.other_parts, weight, self.counted_fraction)
         if self._activity.has_new_optimizer or not self.training.first_gradient_at:
-            self.training.first_gradient_at = REAL.monotonic()
+            # On a GPU, the pass has only been queued. Its time decides whether a machine may join.
+            self.training.first_gradient_at = time_after_kernels(self.training.device)
 
     @property
     def decision(self) -> str:
