@@ -1,6 +1,7 @@
 """Below two bits, all members get one mean, lose nothing, and send what the width allows."""
 
 import math
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from thinwire.cli.join import options
 from thinwire.errors import FrameError
 from thinwire.kernels.gradient_format import BLOCK, MOST_SCALE, blocks_of, sections_of
 from thinwire.kernels.gradient_tiles import MeanScaling
+from thinwire.sync.gradients.codec import LowRankCodec
 from thinwire.sync.gradients.layout import (
     BucketLayout,
     Budget,
@@ -24,6 +26,7 @@ from thinwire.sync.gradients.layout import (
 )
 from thinwire.sync.gradients.partition import assign_shards
 from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS, WIDTHS
+from thinwire.sync.reducer import early_decoder
 from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.frames import GradientInfo
 from thinwire.sync.reducer.mean import GradientMean
@@ -31,7 +34,9 @@ from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.transport.peers.messages import Kind
 
-GROUPS = pytest.mark.parametrize(("N", "owners"), [(2, ()), (3, (1,)), (4, (0, 1, 2, 3))], ids=str)
+GROUPS = pytest.mark.parametrize(
+    ("N", "owners"), [(2, ()), (3, (0, 1, 2)), (3, (1,)), (4, (0, 1, 2, 3))], ids=str
+)
 
 
 def layers() -> nn.ModuleList:
@@ -167,7 +172,7 @@ def test_only_a_large_table_that_is_not_tied_sends_rows() -> None:
 
 
 @pytest.mark.parametrize("bits", LOW_RANK_WIDTHS)
-@pytest.mark.parametrize("N", [2, 8])
+@pytest.mark.parametrize("N", [2, 3, 8])
 def test_the_busiest_link_carries_the_width(N, bits) -> None:
     shapes = [(256, 256)] * 12 + [(256,)] * 12 + [(512, 256)] * 4
     means = [GradientMean([torch.zeros(shape) for shape in shapes]) for _ in range(N)]
@@ -177,6 +182,40 @@ def test_the_busiest_link_carries_the_width(N, bits) -> None:
     exchange.run()
     sent_bits = 8 * max(exchange.sent.values()) / sum(means[0].entries)
     assert 0.9 < sent_bits / (bits * 2 * (N - 1) / N) < 1.25
+
+
+@pytest.mark.parametrize(
+    ("N", "owners", "has_shards"), [(3, (0, 1, 2), False), (3, (0,), True), (4, (0, 1, 2, 3), True)]
+)
+def test_three_members_that_reach_each_other_swap_their_factors(N, owners, has_shards) -> None:
+    means = new_means(N)
+    for mean in means:
+        draw_gradients(mean, torch.Generator().manual_seed(0))
+    exchange = Exchange(means, 1, owners)
+    exchange.run()
+    assert any(kind == Kind.SHARD for _, kind, _, _ in exchange.held) == has_shards
+
+
+def test_decoding_while_the_last_bucket_travels_changes_no_bit(monkeypatch) -> None:
+    def reduced(max_entries):
+        monkeypatch.setattr(early_decoder, "MAX_ENTRIES", max_entries)
+        torch.manual_seed(0)
+        models = [nn.Sequential(*(nn.Linear(64, 64) for _ in "abcd")) for _ in "abc"]
+        means = [GradientMean(list(model.parameters()), least=4160) for model in models]
+        exchange = Exchange(means, 1, range(3))
+        for model, reduction in zip(models, exchange.reductions, strict=True):
+            BackwardOverlap().pass_begins(reduction, Contribution(1.0))
+            model(torch.randn(30, 64)).square().sum().backward()
+        models[1][2].weight.grad.mul_(2)  # This bucket is sent again, after it has been decoded.
+        with patch.object(LowRankCodec, "apply", autospec=True, side_effect=apply) as late:
+            exchange.run()
+        return state_of(means), late.call_count
+
+    apply = LowRankCodec.apply
+    (late, all_calls), (early, few_calls), (mixed, some_calls) = map(reduced, (0, 1 << 20, 15_000))
+    assert few_calls < some_calls < all_calls == 12
+    assert early.equal(late)
+    assert mixed.equal(late)
 
 
 def test_an_owner_does_not_factor_the_shard_that_it_never_sends() -> None:
@@ -249,7 +288,7 @@ def test_an_overflow_skips_the_step_and_changes_no_state(N, owners, tensor, valu
 
 
 @pytest.mark.parametrize(
-    ("owners", "kind"), [((), Kind.SUM), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
+    ("owners", "kind"), [((), Kind.SUM), ((0,), Kind.SHARD), ((0, 1), Kind.SUM)]
 )
 @pytest.mark.parametrize(
     "damage", [lambda d: d[:-1], lambda d: d + b"x", lambda d: d[:-4] + b"\xff" * 3 + d[-1:]]
@@ -304,7 +343,7 @@ def test_a_body_decodes_to_the_same_bits_however_products_are_computed(other, mo
     assert found.view(torch.int32).equal(usual.view(torch.int32))
 
 
-@pytest.mark.parametrize("owners", [(), (0, 1, 2)], ids=str)
+@pytest.mark.parametrize("owners", [(), (0, 1)], ids=str)
 def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners) -> None:
     def reduced(overlaps):
         torch.manual_seed(0)

@@ -192,6 +192,6 @@ def advice_for_local_steps(costs: StepCosts, seconds: float) -> str:
     if gain < MIN_GAIN:
         return ""
     return (
-        f"local steps would be up to {gain:.1f}x as fast on this link, but the model would differ "
-        "from one machine's. To take them, start a new run with --sync updates"
+        f"exchanging only every few steps would be up to {gain:.1f}x as fast on this link, but the "
+        "model would differ from one machine's. To do so, start a new run with --sync updates"
     )

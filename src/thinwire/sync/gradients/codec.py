@@ -70,6 +70,13 @@ class Contributed(NamedTuple):
     addends: Sequence[Sections]
 
 
+class DecodedBody(NamedTuple):
+    """A low-rank body's rounded tensors, and its matrices in float32; None if it has none."""
+
+    dense: Sections
+    matrices: MatrixCopy | None
+
+
 def dense_tiling(bucket: Bucket, pieces: int | None = None) -> Tiling:
     """Returns the tiles of a bucket's first pieces, by default of all."""
     shapes = [piece.shape for piece in bucket.pieces]
@@ -160,7 +167,7 @@ class DenseCodec:
 class LowRankCodec:
     """Sends a bucket's matrices as low-rank factors. See `DenseCodec` for the methods.
 
-    A call needs up to two float32 copies of the matrices, and frees them before it returns.
+    A call needs a float32 copy of the matrices for each body, and frees those before it returns.
 
     Args:
         bucket: holds the residuals.
@@ -213,11 +220,35 @@ class LowRankCodec:
         local_index: int | None,
         scaling: MeanScaling,
     ) -> None:
-        dense_bodies, tile_bodies = self._split(bodies, self._dense.blocks)
+        self.apply_decoded(gradient, [*map(self.decode, bodies)], local_index, scaling)
+
+    @property
+    def decoded_entries(self) -> int:
+        """The number of float32 elements that a decoded body takes."""
+        return BLOCK * self._matrices.blocks
+
+    def decode(self, body: Sections, out: Tensor | None = None) -> DecodedBody:
+        """Multiplies a body's factors. That is most of the work of `apply`, and changes nothing.
+
+        Args:
+            body: a machine's body.
+            out: (decoded_entries,) float32 memory for the matrices; by default it is allocated.
+        """
+        (dense,), (tiles,) = self._split([body], self._dense.blocks)
+        return DecodedBody(dense, self._matrices_of(tiles, out) if self._layout.stacks else None)
+
+    def apply_decoded(
+        self,
+        gradient: BucketGradient,
+        bodies: Sequence[DecodedBody],
+        local_index: int | None,
+        scaling: MeanScaling,
+    ) -> None:
+        """Like `apply`, given the results of `decode`."""
         if self._dense.blocks:
-            self._dense.apply(gradient, dense_bodies, local_index, scaling)
+            self._dense.apply(gradient, [body.dense for body in bodies], local_index, scaling)
         if self._layout.stacks:
-            matrices = [self._matrices_of(body) for body in tile_bodies]
+            matrices = [body.matrices for body in bodies if body.matrices is not None]
             sent = None if local_index is None else matrices[local_index]
             self._apply_matrices(gradient, sent, matrices, scaling)
 
@@ -274,10 +305,12 @@ class LowRankCodec:
                 for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
                     tiles.add(tile_numbers, u, sign)
 
-    def _matrices_of(self, body: Sections | None, skipped: Sequence[Stack] = ()) -> MatrixCopy:
+    def _matrices_of(
+        self, body: Sections | None, out: Tensor | None = None, skipped: Sequence[Stack] = ()
+    ) -> MatrixCopy:
         """Decodes a body's tiles, where None stands for zeros. The caller overwrites `skipped`."""
         blocks, device = self._matrices.blocks, self._bucket.device
-        numbers = host.scratch(BLOCK * blocks, device=device)
+        numbers = host.scratch(self.decoded_entries, device=device) if out is None else out
         matrices = MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
         if body is None:
             numbers.zero_()

@@ -17,6 +17,8 @@ from thinwire.sync.gradients.layout import TensorShape, body_order
 
 MAX_BUCKETS = 8
 """A gradient has about this many buckets, unless they would exceed `MAX_BUCKET`."""
+NEARLY_FULL = 0.9
+"""A bucket that is so near its target size takes no further layer, which could double it."""
 MIN_BUCKET = 1 << 16
 """The minimum number of elements in a bucket. A smaller one costs more in calls than it saves."""
 MAX_BUCKET = 15_000_000
@@ -99,7 +101,7 @@ def split_into_buckets(
         [range(0, 1), range(1, 2), range(2, 4)]
     """
     remaining = sum(shape.entries for shape in shapes)
-    target_size = max(least, remaining / MAX_BUCKETS)
+    target_size = max(least, NEARLY_FULL * remaining / MAX_BUCKETS)
     buckets = []
     first = bucket_size = 0
     for index, shape in enumerate(shapes):

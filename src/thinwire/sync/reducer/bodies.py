@@ -170,6 +170,10 @@ class DeviceBody:
         # If the copy had to wait for room: says whether the device has finished encoding.
         self._encoded: Callable[[], bool] | None = None
 
+    def to(self, device: torch.device) -> Tensor:
+        """Like `Body.to`."""
+        return self.tensor.to(device)
+
     def on_host(self, has_room: bool = True) -> Body | None:
         """Starts or polls the copy to the host, and returns the body once the copy is complete.
 

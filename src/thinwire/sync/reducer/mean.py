@@ -38,6 +38,7 @@ from thinwire.sync.gradients.bucket import Bucket, BucketGradient, new_residuals
 from thinwire.sync.gradients.codec import (
     BucketCodec,
     Contributed,
+    DecodedBody,
     DenseCodec,
     LowRankCodec,
     dense_tiling,
@@ -77,6 +78,7 @@ class GradientMean:
 
     Attributes:
         layout: see `GradientInfo`.
+        device: where the residuals are, and the codecs run.
         shapes: the tensors as matrices.
         residuals: for each tensor, the flat bfloat16 sum of what has not been sent yet.
         buckets: the indices of each bucket's tensors. A very large tensor is in several buckets.
@@ -100,8 +102,8 @@ class GradientMean:
         order = model_order(params, modules)
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)], order)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the residual.
-        self._device = host.CPU if on_host else codec_device(common_device(params[:1]))
-        self.residuals = new_residuals([p.numel() for p in params], self._device)
+        self.device = host.CPU if on_host else codec_device(common_device(params[:1]))
+        self.residuals = new_residuals([p.numel() for p in params], self.device)
         parts = partition_in_order(self.shapes, order, least, most)
         self._buckets = [Bucket(pieces, self.residuals, is_unbiased) for _, pieces in parts]
         self._tilings = [dense_tiling(bucket) for bucket in self._buckets]
@@ -110,7 +112,7 @@ class GradientMean:
         self.accumulations = [0] * len(self.buckets)
         self._changes = [0] * len(self.buckets)  # Passes in a row with a change after sending.
         self._early_passes = 0
-        self._side = SideStream(self._device)
+        self._side = SideStream(self.device)
         self._steps = 0
         self._hooks = count_gradient_hooks(self.params)
         self._spikes = SpikeGuard()
@@ -122,7 +124,7 @@ class GradientMean:
         }
         self._sampled_piece = max(sizes, key=sizes.__getitem__)
         # Gradients on another device cross the bus only once: their copies are kept for `apply`.
-        self._keeps_copies = self._device != params[0].device
+        self._keeps_copies = self.device != params[0].device
         self._copies: dict[int, BucketGradient] = {}
         # Both caches hold only the latest width.
         self._codecs: dict[float, list[BucketCodec]] = {}
@@ -260,22 +262,21 @@ class GradientMean:
         bits: float,
         weight: Weight,
         scaling: MeanScaling,
+        decoded: Sequence[DecodedBody] = (),
     ) -> None:
         """Overwrites a bucket's gradients with the scaled sum of some bodies.
 
         A `DeviceBody` among them is this machine's, and its rounding error becomes the residual.
+        `decoded` may hold the result of `decode` for each body.
         """
         codec = self.codecs(bits)[bucket]
-        sections = []
-        local_index = None
-        for index, body in enumerate(bodies):
-            if isinstance(body, DeviceBody):
-                local_index = index
-                sections.append(sections_of(body.tensor, codec.bits))
-            else:
-                sections.append(self._on_device(body, codec))
+        local_index = next((n for n, b in enumerate(bodies) if isinstance(b, DeviceBody)), None)
         with self._writing(bucket, weight) as gradient:
-            codec.apply(gradient, sections, local_index, scaling)
+            if decoded and isinstance(codec, LowRankCodec):
+                codec.apply_decoded(gradient, decoded, local_index, scaling)
+            else:
+                sections = [self._on_device(body, codec) for body in bodies]
+                codec.apply(gradient, sections, local_index, scaling)
 
     def apply_sum(
         self,
@@ -302,7 +303,7 @@ class GradientMean:
             scaling: turns the sums into the mean.
         """
         codec = self.codecs(bits)[bucket]
-        sent = None if body is None else sections_of(body.tensor, codec.bits)
+        sent = None if body is None else self._on_device(body, codec)
         own = Contributed(sent, owned, [self._on_device(addend, codec) for addend in addends])
         with self._writing(bucket, weight) as gradient:
             codec.apply_sum(gradient, self._on_device(total, codec), own, scaling)
@@ -322,12 +323,12 @@ class GradientMean:
         return self._buckets[bucket].writing(self.gradients(bucket), self._factor(weight), copies)
 
     def _factor(self, weight: Weight) -> Factor:
-        if isinstance(weight, DeviceNumber) and weight.tensor.device == self._device:
+        if isinstance(weight, DeviceNumber) and weight.tensor.device == self.device:
             return weight.tensor
         return in_float32(float(weight))
 
-    def _on_device(self, body: Body, codec: BucketCodec) -> Sections:
-        return sections_of(body.to(self._device), codec.bits)
+    def _on_device(self, body: Body | DeviceBody, codec: BucketCodec) -> Sections:
+        return sections_of(body.to(self.device), codec.bits)
 
 
 def in_float32(factor: float) -> float:

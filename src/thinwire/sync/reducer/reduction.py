@@ -4,8 +4,8 @@ To *round* means to encode at the chosen width: element by element, or as low-ra
 result is a *body*. A *frame* is the metadata that a member sends beside its bodies. It has the
 member's *divisor*: the count that its loss averages over, or 0 if it has no share of the batch.
 
-Two members *swap* their rounded gradients: each sends its body to all, as a SUM of one term. With
-more members, each *owner* sums one shard of each bucket:
+The smallest groups *swap* their rounded gradients: each member sends its body to all, as a SUM of
+one term; see `plan_exchange`. In other groups, each *owner* sums one shard of each bucket:
 
     u      = factor * gradient + residual      on each member
     SHARD  = round(u)                          to the shard's owner: a reduce-scatter
@@ -36,8 +36,10 @@ from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import ALL_PINNED, Bytes
 from thinwire.errors import FrameError
 from thinwire.kernels.gradient_tiles import MeanScaling
-from thinwire.sync.gradients.widths import code_bits
+from thinwire.sync.gradients.codec import LowRankCodec
+from thinwire.sync.gradients.widths import code_bits, is_low_rank
 from thinwire.sync.reducer.bodies import Body, DeviceBody
+from thinwire.sync.reducer.early_decoder import EarlyDecoder
 from thinwire.sync.reducer.frames import Frames, StepFrame, read_frame
 from thinwire.sync.reducer.mean import GradientMean, in_float32
 from thinwire.transport.peers.messages import Kind
@@ -45,6 +47,8 @@ from thinwire.transport.peers.messages import Kind
 MAX_STAGED = ALL_PINNED // 4
 """The maximum number of bytes being copied from a GPU at once. Later buckets wait on the GPU,
 since the backward pass would stall at a copy for which no pinned memory is left."""
+MAX_MEMBERS_SWAPPING_FACTORS = 3
+"""In a larger group, each body would have too low a rank for what all gradients have in common."""
 
 
 class Coverage(IntEnum):
@@ -96,11 +100,32 @@ class Mail(Protocol):
 
 
 class Roles(NamedTuple):
-    """This machine, all members in order, and the shard owners (none if two members swap)."""
+    """This machine, all members in order, and the possible shard owners (none in a pair)."""
 
     machine: int
     members: Sequence[int]
     owners: Sequence[int] = ()
+
+
+def plan_exchange(bits: float, roles: Roles) -> tuple[float, Sequence[int]]:
+    """Returns the bits per element of a body at a width, and the owners; none if members swap.
+
+    An owner must factor its sum again, at one body's rank, and cannot share a tile with others.
+    If N members swap bodies with 2 / N of the bits, each link carries the same bytes. They then
+    arrive in one hop, are compressed only once, and their sum has twice the rank.
+
+    Example:
+        >>> plan_exchange(4, Roles(0, [0, 1, 2], [0, 1, 2]))
+        (4, [0, 1, 2])
+        >>> plan_exchange(0.75, Roles(0, [0, 1, 2], [0, 1, 2]))
+        (0.5, ())
+    """
+    members = len(roles.members)
+    # A member that owns no shard is hard to reach, so it must not receive every body.
+    can_swap = len(roles.owners) == members <= MAX_MEMBERS_SWAPPING_FACTORS
+    if can_swap and is_low_rank(bits):
+        return 2 * bits / members, ()
+    return bits, roles.owners
 
 
 class _Stage(IntEnum):
@@ -127,7 +152,7 @@ class _SentBucket:
         shard_sum: the body of the shard that this member owns, until that is sent.
         addends: the other members' bodies of that shard.
         total: the sums of all owners.
-        swapped: without owners, the bodies of the other members that have one.
+        swapped: without owners, the bodies of all members that have one.
     """
 
     number: int
@@ -138,7 +163,7 @@ class _SentBucket:
     shard_sum: DeviceBody | None = None
     addends: Sequence[Body] = ()
     total: Body | None = None
-    swapped: dict[int, Body] = field(default_factory=dict)
+    swapped: dict[int, Body | DeviceBody] = field(default_factory=dict)
 
 
 class Reduction:
@@ -164,20 +189,22 @@ class Reduction:
     ) -> None:
         self._pause = pause
         self.mean = mean
-        self._bits = bits
+        self._bits, owners = plan_exchange(bits, roles)
         self._code_bits = code_bits(bits)
+        self._swaps_factors = not owners and is_low_rank(bits)
         self._machine = roles.machine
         self._members = roles.members
         self._everyone = frozenset(roles.members)
         self._mail = mail
         self._layout = mean.layout
-        self._shards = mean.shards(roles.owners, bits)
+        self._shards = mean.shards(owners, self._bits)
         self._sent: dict[int, _SentBucket] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _SentBucket] = {}
         # Held until the exchange, so that no new gradient gets the `id` of one that was sent.
         self._sent_gradients: list[object] = []
         self._staged_bytes = 0
+        self._decoder: EarlyDecoder | None = None
         self._waits_for_device = False
         self._overflows = False
 
@@ -248,6 +275,8 @@ class Reduction:
             missing := {*self._members} - (received := self._mail.received(Kind.FRAME, 0, 0)).keys()
         ):
             self.drain_device()
+            if self._swaps_factors:
+                self._decode_early()
             yield missing
         frames = Frames(
             {
@@ -265,8 +294,12 @@ class Reduction:
             for bucket in sorted(changed & (self._sent.keys() - already_resent)):
                 self.send_bucket(bucket, contribution, may_change=False)
         while missing := self.drain_device():
+            if self._swaps_factors:
+                self._decode_early()
             yield missing
-        return self._apply(frames, contribution.loss_scale)
+        frames = self._apply(frames, contribution.loss_scale)
+        self._decoder = None
+        return frames
 
     def _send_remaining(self, frame: StepFrame, contribution: Contribution) -> StepFrame:
         """Sends the remaining buckets, and returns the frame with its `GradientInfo` updated."""
@@ -349,8 +382,22 @@ class Reduction:
         for machine, data in received.items():
             if machine != self._machine and data:
                 sent.swapped[machine] = Body.unpacked(data, blocks, self._code_bits)
+        if sent.body is not None:
+            sent.swapped[self._machine] = sent.body
         sent.stage = _Stage.COMPLETE
         return missing
+
+    def _decode_early(self) -> None:
+        """Decodes the factors that have been swapped, instead of idling until the rest arrives."""
+        codecs = self.mean.codecs(self._bits)
+        for bucket, sent in self._sent.items():
+            codec = codecs[bucket]
+            if sent.swapped and isinstance(codec, LowRankCodec):
+                self._decoder = self._decoder or self._new_decoder()
+                self._decoder.decode(sent.number, codec, sent.swapped)
+
+    def _new_decoder(self) -> EarlyDecoder:
+        return EarlyDecoder(self.mean.device, len(self._members) * sum(self.mean.entries))
 
     def _send_sum(self, sent: _SentBucket, body: Body | None) -> None:
         if body is None:
@@ -414,7 +461,8 @@ class Reduction:
             for bucket, sent in self._sent.items():
                 weight = sent.contribution.factor
                 if sent.total is None:
-                    self.mean.apply(bucket, swapped[bucket], self._bits, weight, scaling)
+                    decoded = self._decoder.bodies_of(sent.number, counted) if self._decoder else ()
+                    self.mean.apply(bucket, swapped[bucket], self._bits, weight, scaling, decoded)
                     continue
                 self.mean.apply_sum(
                     bucket,
@@ -439,10 +487,7 @@ class Reduction:
         return None
 
     def _counted_bodies(self, sent: _SentBucket, counted: Sequence[int]) -> list[Body | DeviceBody]:
-        bodies: dict[int, Body | DeviceBody] = {**sent.swapped}
-        if sent.body is not None:
-            bodies[self._machine] = sent.body
         try:
-            return [bodies[machine] for machine in counted]
+            return [sent.swapped[machine] for machine in counted]
         except KeyError:
             raise FrameError("a gradient's body is damaged: it has no bytes") from None

@@ -1,0 +1,51 @@
+"""Decodes low-rank bodies while a member would otherwise wait for the link.
+
+No gradient may change before all messages of an exchange have arrived. But multiplying the factors
+of the first buckets changes nothing, and is most of the work that follows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from thinwire.base import host
+from thinwire.kernels.gradient_format import sections_of
+from thinwire.sync.gradients.codec import DecodedBody, LowRankCodec
+from thinwire.sync.reducer.bodies import Body, DeviceBody
+
+MAX_ENTRIES = host.SCRATCH // torch.float32.itemsize
+"""The maximum number of elements that are decoded early. The host reuses a buffer of this size."""
+
+
+class EarlyDecoder:
+    """Holds the bodies of one exchange that have been decoded early.
+
+    Args:
+        device: where the codecs run.
+        entries: the number of elements of all bodies together.
+    """
+
+    def __init__(self, device: torch.device, entries: int) -> None:
+        self._device = device
+        self._free = host.scratch(min(entries, MAX_ENTRIES), device=device)
+        self._decoded: dict[int, dict[int, DecodedBody]] = {}
+
+    def decode(
+        self, number: int, codec: LowRankCodec, bodies: Mapping[int, Body | DeviceBody]
+    ) -> None:
+        """Decodes each machine's body of the message with this number, once, if there is room."""
+        size = codec.decoded_entries
+        if not bodies or number in self._decoded or len(bodies) * size > len(self._free):
+            return
+        decoded = self._decoded[number] = {}
+        for machine, body in bodies.items():
+            sections = sections_of(body.to(self._device), codec.bits)
+            decoded[machine] = codec.decode(sections, self._free[:size])
+            self._free = self._free[size:]
+
+    def bodies_of(self, number: int, machines: Sequence[int]) -> list[DecodedBody]:
+        """Returns these machines' decoded bodies of a message; none if it was not decoded."""
+        decoded = self._decoded.get(number)
+        return [decoded[machine] for machine in machines] if decoded else []
