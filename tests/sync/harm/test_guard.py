@@ -58,6 +58,11 @@ def test_gradients_that_cancel_out_get_more_than_four_bits() -> None:
     assert widths_of(lambda *_: HarmReading(energy=10.0))[10:] == [8] * 390
 
 
+def test_gradients_that_cancel_out_still_leave_a_width_that_costs_too_much() -> None:
+    widths = widths_of(lambda bits, _: HarmReading(cost=0.1 * (bits < 16), energy=10.0))
+    assert set(widths[20:]) == {16}
+
+
 @pytest.mark.parametrize("first", [0, 100])
 def test_a_job_that_cannot_be_judged_has_four_bits(first) -> None:
     widths = widths_of(lambda _, index: HarmReading(is_known=index < first))

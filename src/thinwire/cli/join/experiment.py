@@ -79,7 +79,7 @@ class ExperimentChoice:
         self._command = command
         self._channel = command.channel
         self._has_changed = has_changed
-        self._may_replace = may_replace
+        self._is_entitled = may_replace  # To replace the run, as long as nothing is decided.
         self._versions = {other: seen.version for other, seen in registry.seen.items()}
         self._wait_start: float | None = None
         self._wait_log = WaitLog()
@@ -90,10 +90,10 @@ class ExperimentChoice:
     @property
     def may_replace(self) -> bool:
         """Whether this machine may still replace the run. Its heartbeat carries this flag."""
-        return self._may_replace and self.decision != "continue"
+        return self._is_entitled and self.decision != "continue"
 
     @property
-    def is_open(self) -> bool:
+    def is_undecided(self) -> bool:
         """Whether the run may still be replaced, in which case its old heartbeats are ignored."""
         return self._holds_script
 
@@ -101,7 +101,8 @@ class ExperimentChoice:
         """Updates the decision from the script's status and the registry's last poll."""
         if self.decision in ("replace", "follow") or self._registry.numbering == "user":
             return
-        if status.first_step >= 0:  # The script has already begun to train in this run.
+        has_trained = status.first_step >= 0
+        if has_trained:
             self._continue()
         elif any(hb.reason == REASON_TO_REPLACE for hb in self._fresh_heartbeats().values()):
             self._end_command("follow")
@@ -110,32 +111,31 @@ class ExperimentChoice:
         if self.decision != "pending":
             return
         trainers = [m for m, hb in self._fresh_heartbeats().items() if hb.state == "training"]
-        is_awaiting = bool(self._deciders()) and not trainers
-        self._set_script_held(self._has_changed or is_awaiting)
-        step_text = self._channel.text_of(FIRST_STEP)
-        if not step_text:  # The script has not reached its first step yet.
-            return
-        is_from_scratch = step_text == "0"
+        deciders = [] if trainers else self._deciders()
+        self._set_script_held(self._has_changed or bool(deciders))
+        if step_text := self._channel.text_of(FIRST_STEP):  # The script has reached its first step.
+            self._decide(step_text == "0", trainers, deciders, now)
+
+    def _decide(
+        self, is_from_scratch: bool, trainers: list[int], deciders: list[int], now: float
+    ) -> None:
+        """Decides at the script's first step, unless other machines are worth waiting for."""
         if self._wait_start is None:
             self._wait_start = now
-        should_replace = self._may_replace and is_from_scratch and not trainers
-        # These machines may be saving their checkpoints, may have died, or may be reconnecting.
-        recent = self._recent()
-        maybe_training = [m for m, hb in recent.items() if hb.state in ("training", "stopping")]
-        if is_awaiting or (should_replace and maybe_training):
-            if now - self._wait_start < DECISION_TIMEOUT:
-                awaited = self._deciders() if is_awaiting else maybe_training
-                self._wait_log.remind(
-                    self._wait_start, now, awaited, "to keep or leave the old run"
-                )
-                return
-            should_replace = False
-        if should_replace:
+        wants_to_replace = self._is_entitled and is_from_scratch and not trainers
+        awaited = deciders
+        if wants_to_replace and not deciders:
+            # These machines may be saving their checkpoints, may have died, or may be reconnecting.
+            recent = self._recent()
+            awaited = [m for m, hb in recent.items() if hb.state in ("training", "stopping")]
+        if awaited and now - self._wait_start < DECISION_TIMEOUT:
+            self._wait_log.remind(self._wait_start, now, awaited, "to keep or leave the old run")
+        elif wants_to_replace and not awaited:
             self._end_command("replace")
-            return
-        if self._has_changed and is_from_scratch:
-            self._warn_of_old_run(trainers)
-        self._continue()
+        else:
+            if self._has_changed and is_from_scratch:
+                self._warn_of_old_run(trainers)
+            self._continue()
 
     def _recent(self) -> dict[int, Heartbeat]:
         """Returns the heartbeats of the other machines that are not known to be silent."""
@@ -153,7 +153,7 @@ class ExperimentChoice:
         return [
             machine
             for machine, heartbeat in self._recent().items()
-            if is_deciding(heartbeat) and (machine < self._machine or not self._may_replace)
+            if is_deciding(heartbeat) and (machine < self._machine or not self._is_entitled)
         ]
 
     def _set_script_held(self, is_held: bool) -> None:

@@ -313,7 +313,7 @@ class Supervisor:
             return
         heartbeats = self._publish_view()
         self._choice.look(self._status, now)
-        if self._choice.is_open:  # A new experiment may still replace this run.
+        if self._choice.is_undecided:  # A new experiment may still replace this run.
             return
         self._log_peers(heartbeats, reads_all)
         if (reads_all or has_change) and self._status.first_step >= 0 and not is_minimizing:

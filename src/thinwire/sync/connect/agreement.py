@@ -24,7 +24,7 @@ from thinwire.sync.reducer.frames import BatchLabel, Frames
 
 MAX_LEFT_OUT = 16
 MAX_LEFT_OUT_WINDOWS = 3
-"""Machines may disagree in this many exchanges in a row: without accumulation, and with it."""
+"""A machine is refused at this many void exchanges in a row: without accumulation, and with it."""
 RATE_TOLERANCE = 1e-6
 """The relative difference that two processors' `cos` or `pow` may cause in a learning rate."""
 USE_RUN_STEP = (
@@ -128,7 +128,8 @@ class LoopAgreement:
         """
         outcome = Outcome.TAKE
         for machine, farewell in sorted(_parse_farewells(farewells).items()):
-            # That machine has skipped this batch before it ended, so this one skips it, too.
+            # That machine has skipped this batch before it ended, so this one skips it, too. Its
+            # farewell is kept for the next batch.
             if farewell.steps == step and farewell.batches >= max(1, batches):
                 self._log_left_out(machine, step)
                 outcome = Outcome.LEAVE_OUT
@@ -244,13 +245,15 @@ class LoopAgreement:
                 )  # fmt: skip
 
 
-def _has_skipped(frames: Frames, *machines: int) -> bool:
+def _has_skipped(frames: Frames, machine: int, other_machine: int) -> bool:
     """Returns whether one of two machines is ahead because it has left out a batch."""
     # `batch.place` is (loop, index), and `batch.batches` counts batches since the last exchange. If
     # that exceeds `gradient.passes`, the batches in the gradient, one was skipped.
-    headers = (frames.headers[machine] for machine in machines)
+    headers = frames.headers[machine], frames.headers[other_machine]
     behind, ahead = sorted(headers, key=lambda header: header.batch.place)
-    if not behind.batch.batches:  # The other machine has left this batch after its first exchange.
+    # With no new batch, `behind` is in a second exchange of its batch, as for a second optimizer.
+    # Any new batch of `ahead` then means that it has left that exchange out.
+    if not behind.batch.batches:
         return ahead.batch.batches > 0
     return ahead.batch.batches > max(behind.batch.batches, ahead.gradient.passes)
 

@@ -5,6 +5,12 @@ and the state is loaded again when the newcomer reaches the loop that the other 
 
 An *iteration* is one run of a loop's body. To *meet* is to run the rendezvous before a step, which
 may load a state. That replaces `replica.loop_position` by a new object, which `is` then detects.
+
+For example, a newcomer meets the others in loop 1, and gets the state of index 40 in loop 3:
+
+    loops 1 and 2    `is_behind`, so they yield nothing. The code between them runs as usual
+    loop 3 begins    the state is loaded again, and the loader is opened at batch 40
+    from then on     it meets before each iteration, like all other machines
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ from thinwire.sync.connect.replica import AFTER_LOOP, LoopPosition, LoopReplica
 from thinwire.sync.connect.session import Session
 
 SKIPS_LOOPS = (
-    "the run has completed several loops that this program now passes without a step, but the code "
+    "the run has completed loops that this program now passes without a step, but the code "
     "between them runs again. If they are epochs, write `for epoch in run.epochs(n)`"
 )
 OTHER_ORDER = (
@@ -119,12 +125,14 @@ class Loops:
             length = len(loader)  # type: ignore[arg-type]
         batches: Iterator[Any] = iter(())
         first_batch = _END  # Kept for a replay, if the loader is opened after its last batch.
-        opened_at = None
+        opened_at = None  # The replica's position object, which `iteration_ends` advances.
         while True:
             # No newcomer should read a whole epoch only to find its end.
             is_at_end = opened_at is not None and opened_at.index == length
-            if not (is_at_end or self._meet() or self._lacks_iteration(0)):
-                return
+            if not is_at_end:
+                goes_on = self._meet()
+                if not (goes_on or self._lacks_iteration(0)):
+                    return
             position = self._replica.loop_position
             if position is not opened_at:  # A state has been loaded.
                 batches, first_batch = self._open(loader, position)

@@ -5,6 +5,9 @@ members that it has stopped waiting for; view.py describes the protocol. The *li
 machine that serves the store. A *presence* is an object in that store that exists while a member is
 connected to it. An *incarnation* is one start of a machine.
 
+If the listener is lost, the store *moves* to another machine, where it starts empty. Each member
+then writes its presence, its vote and a copy of its view again.
+
 `StepGroup` polls `gone` and `must_vote` while it waits, and calls `agree` if either says so. The
 coroutines yield store requests such as `Create`, and get the answers; see
 coordination/store/calls.py.
@@ -254,7 +257,16 @@ class Quorum:
         start_time: float,
         outages: _Outages,
     ) -> StoreCoroutine[set[int]]:
-        """Returns those of `others` that are not worth waiting for since `start_time` any more."""
+        """Returns those of `others` that are not worth waiting for since `start_time` any more.
+
+        A member is given up:
+
+            at once                    if it is `gone`
+            at once                    if it is disconnected from this member, and also has a late
+                                       heartbeat or was given up by another voter
+            after RECONNECT_SECONDS    if it has no presence, and is disconnected or late
+            after VOTE_TIMEOUT         if it is only disconnected, and is no running voter
+        """
         time = yield from now()
         peers = self._channel.view().peers
         running = {m for m, start in view.members if m in peers and peers[m].incarnation == start}
@@ -272,7 +284,6 @@ class Quorum:
         # Another voter may have seen a fault sooner, unless it was itself cut off from this member.
         consents = (ballot.consents[m] for m in voting if self._machine not in ballot.consents[m])
         reported = {m for consent in consents for m in consent} - voting
-        # Give up at once on two signs of a fault, and after a timeout on one.
         overdue = outages.overdue(time, disconnected - voting, absent)
         return gone | (disconnected & (late | reported)) | overdue
 

@@ -23,18 +23,29 @@ LIMIT = 0.015
 """A width that costs more than this share of the loss is given up."""
 LIMIT_BELOW_ONE_BIT = 0.001
 """Factors of a very low rank cost about ten times what a probe shows."""
-ALLOWED_BELOW = (
-    (16, 8, 0.003),
-    (8, 4, 0.003),
-    (4, 3, 0.003),
-    (4, 1, 0.0015),
-    (3, 1, 0.004),
-    (1, 0.5, 0.0004),
+
+
+class Narrowing(NamedTuple):
+    """A run at `bits` may use `fewer_bits` if its readings' root mean square is below `max_rms`."""
+
+    bits: float
+    fewer_bits: float
+    max_rms: float
+
+
+NARROWINGS = (
+    Narrowing(16, 8, max_rms=0.003),
+    Narrowing(8, 4, max_rms=0.003),
+    Narrowing(4, 3, max_rms=0.003),
+    Narrowing(4, 1, max_rms=0.0015),
+    Narrowing(3, 1, max_rms=0.004),
+    Narrowing(1, 0.5, max_rms=0.0004),
 )
-"""A width, a narrower one that it may lead to, and the size below which its readings must stay."""
+"""In descending order of `bits`."""
 MAX_ENERGY = 2.25
-"""Independent gradients have an energy of at most 1. With more, they cancel out in the mean, as the
-parts of a full batch do. Their rounding errors do not, and that needs more than the safe width."""
+"""The *energy* is the sum of the squared norms of the mean's terms, over the mean's squared norm.
+It is at most 1 for independent gradients, and larger if they cancel out, as the parts of a full
+batch do. Their rounding errors do not cancel out, and that needs more than the safe width."""
 MIN_READINGS = 6
 FIRST_PATIENCE = 32
 PATIENCE_GROWTH = 4
@@ -93,6 +104,10 @@ class Guard(NamedTuple):
         Args:
             bits: the present width.
             index: the next exchange.
+
+        Example:
+            >>> Guard().prospects(bits=4, index=10)  # 0.5 bits follow only after a time at 1 bit.
+            {3: 24, 1: 24, 0.5: 58}
         """
         # The deciding reading arrives one exchange after its probe, and applies to the next.
         full_wait = self.patience + 2
@@ -100,8 +115,8 @@ class Guard(NamedTuple):
         is_unjudged = age > MIN_READINGS and not self.readings
         if self.patience > FIRST_PATIENCE or age >= full_wait or is_unjudged:
             return {}
-        waits = {self.floor: -age}
-        for width, fewer, _ in ALLOWED_BELOW:
+        waits = {self.floor: -age}  # The floor was reached so many steps ago.
+        for width, fewer, _ in NARROWINGS:
             if width in waits:
                 waits.setdefault(fewer, waits[width] + full_wait)
         del waits[self.floor]
@@ -134,15 +149,16 @@ class Guard(NamedTuple):
         cost = math.fsum(reading.cost for reading in readings)
         energy = math.fsum(reading.energy for reading in readings)
         guard = self._with_reading(cost, min(energy, MAX_READING * MAX_ENERGY), limit)
-        if guard.energy > MAX_ENERGY and guard.readings >= SMOOTHING // 2:
-            return guard._raised_above(SAFE_BITS)
+        cancels_out = guard.energy > MAX_ENERGY and guard.readings >= SMOOTHING // 2
         # The first readings count as if zeros had preceded them, so one alone proves nothing.
-        if guard.cost * min(1.0, guard.readings / SMOOTHING) > limit:
-            return guard._raised_above(bits)
+        is_harmful = guard.cost * min(1.0, guard.readings / SMOOTHING) > limit
+        if cancels_out or is_harmful:
+            failed_bits = max(SAFE_BITS if cancels_out else 0, bits if is_harmful else 0)
+            return guard._raised_above(failed_bits)
         if index - self.since <= self.patience or guard.readings < MIN_READINGS:
             return guard
-        size = math.sqrt(guard.square)
-        allowed = [fewer for width, fewer, most in ALLOWED_BELOW if width == bits and size < most]
+        rms = math.sqrt(guard.square)
+        allowed = [n.fewer_bits for n in NARROWINGS if n.bits == bits and rms < n.max_rms]
         return guard._replace(floor=min([guard.floor, *allowed]))
 
     def _with_reading(self, cost: float, energy: float, limit: float) -> Guard:

@@ -55,7 +55,12 @@ LINK_SAMPLES = 3
 
 
 class Retry(NamedTuple):
-    """When a member that stands by asks again; see `Candidate.stand_by` for the fields."""
+    """When a member that stands by asks again.
+
+    Args:
+        cost: the seconds for which another try would delay the run. If infinite, it never asks.
+        seconds: how long to wait; None for a time that grows with the cost and with each try.
+    """
 
     cost: float = 0.0
     seconds: float | None = None
@@ -99,11 +104,11 @@ class Reviewer:
         self._overdue_at = math.inf
         # The controller whose trial has left out machines last.
         self._winner = self.controller
-        self._cause = ""
+        self._cause = ""  # What slows the steps down, for a warning.
         self._has_warned = False
-        self._slowest_machine = -1
-        self._first_index = 0
-        self._next_solo_step = 0
+        self._slowest_machine = -1  # In the last review.
+        self._members_since = 0  # The first exchange of the present members.
+        self._next_solo_step = 0  # Counted from that exchange.
 
     def is_due(self, group: StepGroup) -> bool:
         """Returns whether this member's frame for the next exchange must carry a report."""
@@ -162,19 +167,12 @@ class Reviewer:
             )
         if any(header.is_newcomer for header in frames.headers.values()):
             self._narrow_for_newcomers(group, reports)
-        steps = steps_in(reports, self._first_new_exchange)
-        self._first_new_exchange = steps[-1].exchange + 1 if steps else self._first_new_exchange
-        before = member.assignment
-        if before.newest.how == TRIAL:
-            assignment = self._continue_trial(steps, reports, workload)
-        else:
-            assignment = self._next_assignment(frames, workload, elapsed_steps)
-            if assignment.newest.number == before.newest.number and self._is_measured(reports):
-                assignment = self._choose(group, assignment, steps, reports, workload)
+        old_plan = member.assignment.newest
+        assignment = self._reassign(group, frames, workload, elapsed_steps)
         member.assignment = assignment._replace(plans=assignment.plans[-KEPT_PLANS:])
         if assignment.newest.how == TRIAL:
             return set()
-        if assignment.newest.number != before.newest.number:
+        if assignment.newest.number != old_plan.number:
             self.controller = self.controller.with_other_shares()
         # Until all is settled, every exchange is a review; see `_begin`.
         elif self._is_measured(reports) and self.controller.timings.is_timed:
@@ -182,6 +180,23 @@ class Reviewer:
         if any(report.is_last_step for report in reports.values()):
             return set()  # A member that left now would miss the repair of the final weights.
         return _members_without_share(assignment, frames, workload)
+
+    def _reassign(
+        self, group: StepGroup, frames: Frames, workload: Workload, elapsed_steps: int
+    ) -> Assignment:
+        """Continues a trial, or else balances the shares, or else chooses width and machines."""
+        reports = frames.reports
+        steps = steps_in(reports, self._first_new_exchange)
+        if steps:
+            self._first_new_exchange = steps[-1].exchange + 1
+        old_plan = self._member.assignment.newest
+        if old_plan.how == TRIAL:
+            return self._continue_trial(steps, reports, workload)
+        assignment = self._next_assignment(frames, workload, elapsed_steps)
+        has_same_shares = assignment.newest.number == old_plan.number
+        if has_same_shares and self._is_measured(reports):
+            return self._choose(group, assignment, steps, reports, workload)
+        return assignment
 
     def bottleneck(self, reports: Reports) -> str:
         """Returns what slows the steps down most, and the remedy. They must have been timed."""
@@ -202,6 +217,7 @@ class Reviewer:
             # The leader can judge this by a probe, which costs the run nothing. If it admits the
             # machine in vain, the next wait takes that cost into account.
             member.was_too_slow = True
+            # A leader that tries out fewer bits on its own gradients tells when they are allowed.
             rehearses = self._winner.machines is Machines.ALL_AFTER_REHEARSAL
             return Retry(seconds=0.0 if rehearses else None)
         if plan.how == FEWER:
@@ -244,7 +260,7 @@ class Reviewer:
         self._membership = membership
         self._last_review_index = group.index - 1
         self._next_review_index = group.index
-        self._first_index = group.index
+        self._members_since = group.index
         self._first_new_exchange = group.index
         self._next_solo_step = 0
         self._slowest_machine = -1
@@ -368,7 +384,7 @@ class Reviewer:
         interval = max(1, min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)))
         self._next_review_index = index + interval * exchanges - 1  # This review was at index - 1.
         self._overdue_at = self._exchanged_at + 2 * max(INTERVAL_SECONDS, period)
-        steps = index - self._first_index
+        steps = index - self._members_since  # Solo steps need one exchange per step.
         if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
             self._next_solo_step = SOLO_STEP_GROWTH * steps
             self.solo_step = solo_step_role(self._member.machine, reports, period)

@@ -1,4 +1,13 @@
-"""Assembles what gives one process its part of the training data."""
+"""Assembles the objects that give one process its part of the training data.
+
+Machines divide a loader's data in one of two ways:
+
+    split      all read the same batches, and each computes a part of every step; see split/
+    sharded    each reads a part of the dataset, and takes whole steps
+
+A *sweep* is one iteration over a loader. A loader's *role* is what is known about it, above all
+whether it feeds training: a trainer *declares* that, and otherwise it is guessed.
+"""
 
 from __future__ import annotations
 
@@ -63,32 +72,41 @@ class MachineData:
         self.lengths = LoaderLengths(self.division, self.sweeps, roles, activity, policy)
 
     def _keeps_rng(self) -> bool:
-        """Returns whether training must use the script's own RNG state; see `ScriptRNG`."""
-        choice = self.splitter.choice
-        splits_steps = self.division.splits_steps
+        """Returns whether training uses the script's own RNG state, instead of this machine's."""
+        # Under a split at the model, all machines must draw the same batches and augmentations.
+        if self.splitter.choice.splits_at_model:
+            return True
+        return self._compares_first_step() or self._is_first_machine_alone()
+
+    def _compares_first_step(self) -> bool:
+        """Returns whether all machines are computing the same first step, to compare its result."""
+        if not (self.splitter.choice.is_in_whole_first_step and self._may_split_steps()):
+            return False
+        # Without a loader, a script draws its own batches, which must then differ between machines.
+        has_read_loader = self.division.splits_steps or self.activity.has_training_batch
+        return has_read_loader or self.roles.likeliest_training_loader() is not None
+
+    def _is_first_machine_alone(self) -> bool:
+        """Returns whether machine 0 trains alone, which must give the plain script's very bits."""
+        if self.machine != 0:
+            return False
         plans = self.step_sampler.plans
-        if choice.splits_at_model:
-            return True
-        # A script without a loader draws its own batches, which must differ between machines.
-        is_first_step = choice.is_in_whole_first_step and self._may_split_steps()
-        has_loader = splits_steps or self.activity.has_training_batch
-        if is_first_step and (has_loader or self.roles.likeliest_training_loader()):
-            return True
         has_others = bool(plans) and len(plans[-1].members) > 1
-        is_unsplittable = splits_steps and bool(self.step_sampler.cut.reason)
-        return self.machine == 0 and (is_unsplittable or (self.is_elastic and not has_others))
+        is_unsplittable = self.division.splits_steps and bool(self.step_sampler.cut.reason)
+        return is_unsplittable or (self.is_elastic and not has_others)
 
     def _may_split_steps(self) -> bool:
         plans = self.step_sampler.plans
         return not plans or plans[0].splits_steps
 
     def register_loader(self, loader: Any) -> None:
-        """Registers a new loader."""
+        """Gives a new loader its role, unless it only serves another loader."""
         if not self.sweeps.is_nested:
             self.roles.of(loader)
             self.activity.capture_script_seeds()
 
-    # The first step.
+    # The first step. `first_pass_begins` precedes its backward pass, and `training_begins` its
+    # optimizer's step.
 
     def _trains_without_loader(self) -> bool:
         """Returns whether no loader has given the first backward pass its batch, or will later."""
@@ -111,7 +129,7 @@ class MachineData:
         may_forget = self.is_elastic and self.division.sharding_enabled and is_first and has_guess
         if may_forget and self._trains_without_loader():
             self.division.forget_loader()
-        self.division.shapes()
+        self.division.shapes()  # The first call meets the other machines.
 
     def cut_anew(self) -> None:
         """Chooses the cut of each open sweep again, after its loop has proved to need another."""

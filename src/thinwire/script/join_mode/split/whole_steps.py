@@ -6,7 +6,16 @@ machines compute the same gradient in these steps, and the model is the same as 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from thinwire.coordination.plans.timer import MIN_STEPS
+
+
+class _Countdown(NamedTuple):
+    """How many of a loader's next batches are cut into parts, and how many then stay whole."""
+
+    cut_batches: int
+    whole_batches: int
 
 
 class WholeSteps:
@@ -14,9 +23,12 @@ class WholeSteps:
 
     After `first_step_ends`, `takes_whole` is asked once for each batch that is about to be loaded.
 
+    A machine that begins alone needs no such batches. It has timed its whole steps anyway, and
+    leaves the result here for the split steps that follow.
+
     Attributes:
-        seconds: the duration of a whole step before the present rounds; 0 if it is unknown.
-        steps_alone: the steps that the training has taken alone before those rounds.
+        seconds: the duration of a whole step; 0 if it is unknown.
+        steps_alone: the steps that this machine took alone, before it began to split them.
     """
 
     def __init__(self) -> None:
@@ -25,11 +37,16 @@ class WholeSteps:
         self._parameters = 0
         self._batches_of_step = 0
         self._has_whole_start = False
-        # For each loader: how many batches are still to be cut, and how many then stay whole.
-        self._left: dict[object, tuple[int, int]] = {}
+        self._countdowns: dict[object, _Countdown] = {}  # By loader.
 
     def first_step_ends(self, parameters: int, batches: int, was_whole: bool) -> bool:
-        """Records a training's first (warm-up) step; returns whether to measure step times anew."""
+        """Records a training's first (warm-up) step; returns whether to measure step times anew.
+
+        Args:
+            parameters: the number of trained parameters, which tells one training from the next.
+            batches: the number of batches that the step has taken.
+            was_whole: whether the step was whole, so that no cut batch has been read ahead.
+        """
         self.steps_alone = 0
         if parameters == self._parameters:  # A script may make a new optimizer for each epoch.
             return False
@@ -37,15 +54,15 @@ class WholeSteps:
         self._parameters = parameters
         self._batches_of_step = max(1, batches)
         self._has_whole_start = was_whole
-        self._left = {}
+        self._countdowns = {}
         return True
 
     def record_seconds(self, seconds: float) -> None:
-        """Keeps the duration of a whole step for later rounds of local steps, unless it is 0."""
+        """Keeps the duration of a whole step, unless it is 0."""
         self.seconds = seconds or self.seconds
 
     def record_steps_alone(self, steps: int) -> None:
-        """Records that rounds begin after so many steps alone."""
+        """Records that split steps begin after so many steps alone."""
         self.steps_alone = steps
 
     @property
@@ -67,21 +84,24 @@ class WholeSteps:
         """
         if not self._batches_of_step:
             return False
-        cut, whole = self._left.get(loader) or self._first_counts(read_ahead, ranks)
-        self._left[loader] = (cut - 1, whole) if cut else (0, max(0, whole - 1))
-        return not cut and whole > 0
+        left = self._countdowns.get(loader) or self._first_countdown(read_ahead, ranks)
+        if left.cut_batches:
+            self._countdowns[loader] = _Countdown(left.cut_batches - 1, left.whole_batches)
+            return False
+        self._countdowns[loader] = _Countdown(0, max(0, left.whole_batches - 1))
+        return left.whole_batches > 0
 
     def takes_whole_step(self) -> bool:
         """Like `takes_whole`, for all batches of a step that is divided only when it begins."""
         answers = [self.takes_whole(self, read_ahead=0) for _ in range(self._batches_of_step)]
         return any(answers)
 
-    def _first_counts(self, read_ahead: int, ranks: int) -> tuple[int, int]:
-        """Returns how many of a loader's next batches are cut, and how many then stay whole."""
+    def _first_countdown(self, read_ahead: int, ranks: int) -> _Countdown:
         batches_of_step = self._batches_of_step * ranks
-        # A step that mixes whole and cut batches would count the whole batches twice.
+        # A step that mixes whole and cut batches would count the whole batches twice. If a step has
+        # 4 batches and 5 were read ahead, the next 3 must be of the same kind as those.
         rest_of_step = -read_ahead % batches_of_step
         timed = MIN_STEPS * batches_of_step
         if self._has_whole_start:
-            return 0, max(timed - read_ahead, rest_of_step)
-        return rest_of_step, timed
+            return _Countdown(0, max(timed - read_ahead, rest_of_step))
+        return _Countdown(rest_of_step, timed)
