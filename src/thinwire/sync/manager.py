@@ -127,8 +127,8 @@ class Manager:
             return ()
         return ExchangeStatus(
             bits=self.member.bits,
-            owners=len(group.routes.owners),
-            is_owner=int(self.member.machine in group.routes.owners),
+            owners=len(group.owners),
+            is_owner=int(self.member.machine in group.owners),
             relayed=sum(connection.is_relayed for connection in group.mailbox.connections.values()),
             gradients_on_link=round(group.routes.load, 2),
             overlap=round(self.member.costs.overlap.share, 2),

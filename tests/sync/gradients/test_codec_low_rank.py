@@ -185,13 +185,19 @@ def test_the_busiest_link_carries_the_width(N, bits) -> None:
 
 
 @pytest.mark.parametrize(
-    ("N", "owners", "has_shards"), [(3, (0, 1, 2), False), (3, (0,), True), (4, (0, 1, 2, 3), True)]
+    ("N", "owners", "rows", "has_shards"),
+    [
+        (3, range(3), 256, False),
+        (3, range(3), 8, True),
+        (3, (0,), 256, True),
+        (4, range(4), 256, True),
+    ],
 )
-def test_three_members_that_reach_each_other_swap_their_factors(N, owners, has_shards) -> None:
-    means = new_means(N)
+def test_three_members_swap_factors_if_that_adds_no_bytes(N, owners, rows, has_shards) -> None:
+    means = [GradientMean([torch.zeros(rows, 768)]) for _ in range(N)]
     for mean in means:
-        draw_gradients(mean, torch.Generator().manual_seed(0))
-    exchange = Exchange(means, 1, owners)
+        mean.params[0].grad = torch.randn(rows, 768)
+    exchange = Exchange(means, 0.5, owners)
     exchange.run()
     assert any(kind == Kind.SHARD for _, kind, _, _ in exchange.held) == has_shards
 
@@ -202,7 +208,7 @@ def test_decoding_while_the_last_bucket_travels_changes_no_bit(monkeypatch) -> N
         torch.manual_seed(0)
         models = [nn.Sequential(*(nn.Linear(64, 64) for _ in "abcd")) for _ in "abc"]
         means = [GradientMean(list(model.parameters()), least=4160) for model in models]
-        exchange = Exchange(means, 1, range(3))
+        exchange = Exchange(means, 1)
         for model, reduction in zip(models, exchange.reductions, strict=True):
             BackwardOverlap().pass_begins(reduction, Contribution(1.0))
             model(torch.randn(30, 64)).square().sum().backward()
@@ -212,7 +218,7 @@ def test_decoding_while_the_last_bucket_travels_changes_no_bit(monkeypatch) -> N
         return state_of(means), late.call_count
 
     apply = LowRankCodec.apply
-    (late, all_calls), (early, few_calls), (mixed, some_calls) = map(reduced, (0, 1 << 20, 15_000))
+    (late, all_calls), (early, few_calls), (mixed, some_calls) = map(reduced, (0, 1 << 20, 1 << 14))
     assert few_calls < some_calls < all_calls == 12
     assert early.equal(late)
     assert mixed.equal(late)

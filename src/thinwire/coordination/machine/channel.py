@@ -111,7 +111,7 @@ class ExchangeStatus(NamedTuple):
 
     Args:
         bits: the number of bits per gradient element.
-        owners: the number of machines that sum shards; 0 if two machines swap their gradients.
+        owners: the number of machines that sum shards; 0 if the machines swap their gradients.
         is_owner: 1 if this machine sums a shard.
         relayed: the number of machines that this machine reaches only through the listener.
         gradients_on_link: the number of gradients that the busiest link carries each way per step.
@@ -128,7 +128,7 @@ class ExchangeStatus(NamedTuple):
     def __str__(self) -> str:
         unit = "bit" if self.bits == 1 else "bits"
         noun = "gradient" if self.gradients_on_link == 1 else "gradients"
-        route = "swapped between two machines"
+        route = "swapped between the machines"
         if self.owners:
             route = f"summed by {self.owners} of the machines"
         return (

@@ -74,8 +74,9 @@ class StepGroup:
         view: the current view.
         members: the view's members that no exchange has dismissed, in order.
         newcomers: the members that have not completed an exchange yet.
-        routes: the members that sum the gradient's shards; None until the members have compared
-            their connections.
+        routes: the members that can sum the gradient's shards; None until the members have
+            compared their connections.
+        owners: the members that have summed shards in the latest exchange.
         notes: the number of notes that this machine has exchanged since the last exchange.
         mailbox: holds the connections and the received messages.
         outage_seconds: how long a member's return with a new state would pause the group. An
@@ -97,6 +98,7 @@ class StepGroup:
         self._old_listener_connections: list[Connection] = []
         self._early_reduction: Reduction | None = None
         self.routes: Routes | None = None
+        self.owners: Sequence[int] = ()
         self.notes = 0
         self.outage_seconds = 0.0
         self._next_note = Tag(Kind.NOTE, view.exchange)
@@ -164,7 +166,9 @@ class StepGroup:
         assert self.routes is not None
         roles = Roles(self._machine, tuple(self.members), self.routes.owners)
         mail = MailOfAttempt(self.mailbox, self.index, self.view.token)
-        return Reduction(mean, bits, roles, mail, lambda: self._system.sleep(DEVICE_POLL))
+        reduction = Reduction(mean, bits, roles, mail, lambda: self._system.sleep(DEVICE_POLL))
+        self.owners = reduction.owners
+        return reduction
 
     def _attempt(
         self, reduction: Reduction, frame: StepFrame, contribution: Contribution

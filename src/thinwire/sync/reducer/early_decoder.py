@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import torch
+from torch import Tensor
 
 from thinwire.base import host
-from thinwire.kernels.gradient_format import sections_of
+from thinwire.kernels.gradient_format import BLOCK, blocks_of, sections_of
 from thinwire.sync.gradients.codec import DecodedBody, LowRankCodec
 from thinwire.sync.reducer.bodies import Body, DeviceBody
 
@@ -29,7 +30,8 @@ class EarlyDecoder:
 
     def __init__(self, device: torch.device, entries: int) -> None:
         self._device = device
-        self._free = host.scratch(min(entries, MAX_ENTRIES), device=device)
+        self._room = min(BLOCK * blocks_of(entries), MAX_ENTRIES)
+        self._memory: Tensor | None = None  # No bucket of a large model may fit.
         self._decoded: dict[int, dict[int, DecodedBody]] = {}
 
     def decode(
@@ -37,13 +39,15 @@ class EarlyDecoder:
     ) -> None:
         """Decodes each machine's body of the message with this number, once, if there is room."""
         size = codec.decoded_entries
-        if not bodies or number in self._decoded or len(bodies) * size > len(self._free):
+        if not bodies or number in self._decoded or len(bodies) * size > self._room:
             return
+        if self._memory is None:
+            self._memory = host.scratch(self._room, device=self._device)
         decoded = self._decoded[number] = {}
         for machine, body in bodies.items():
             sections = sections_of(body.to(self._device), codec.bits)
-            decoded[machine] = codec.decode(sections, self._free[:size])
-            self._free = self._free[size:]
+            self._room -= size
+            decoded[machine] = codec.decode(sections, self._memory[self._room : self._room + size])
 
     def bodies_of(self, number: int, machines: Sequence[int]) -> list[DecodedBody]:
         """Returns these machines' decoded bodies of a message; none if it was not decoded."""

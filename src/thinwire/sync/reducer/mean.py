@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
 
 import torch
 from isal.isal_zlib import crc32
@@ -43,7 +44,7 @@ from thinwire.sync.gradients.codec import (
     LowRankCodec,
     dense_tiling,
 )
-from thinwire.sync.gradients.layout import Budget, shapes_of
+from thinwire.sync.gradients.layout import Budget, planned_bits, shapes_of
 from thinwire.sync.gradients.partition import (
     MAX_BUCKET,
     MIN_BUCKET,
@@ -80,6 +81,7 @@ class GradientMean:
         layout: see `GradientInfo`.
         device: where the residuals are, and the codecs run.
         shapes: the tensors as matrices.
+        planned_bits: returns the bits per element that bodies really take at a low-rank width.
         residuals: for each tensor, the flat bfloat16 sum of what has not been sent yet.
         buckets: the indices of each bucket's tensors. A very large tensor is in several buckets.
         entries: the number of elements of each bucket.
@@ -99,6 +101,7 @@ class GradientMean:
         self.params = list(params)
         modules = list(modules)
         self.shapes = shapes_of(params, modules)
+        self.planned_bits = cache(partial(planned_bits, self.shapes))
         order = model_order(params, modules)
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)], order)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the residual.

@@ -49,6 +49,8 @@ MAX_STAGED = ALL_PINNED // 4
 since the backward pass would stall at a copy for which no pinned memory is left."""
 MAX_MEMBERS_SWAPPING_FACTORS = 3
 """In a larger group, each body would have too low a rank for what all gradients have in common."""
+MAX_SWAP_EXCESS = 1.15
+"""A swap of factors may take this multiple of the bytes that owners would need."""
 
 
 class Coverage(IntEnum):
@@ -107,25 +109,23 @@ class Roles(NamedTuple):
     owners: Sequence[int] = ()
 
 
-def plan_exchange(bits: float, roles: Roles) -> tuple[float, Sequence[int]]:
+def plan_exchange(mean: GradientMean, bits: float, roles: Roles) -> tuple[float, Sequence[int]]:
     """Returns the bits per element of a body at a width, and the owners; none if members swap.
 
     An owner must factor its sum again, at one body's rank, and cannot share a tile with others.
     If N members swap bodies with 2 / N of the bits, each link carries the same bytes. They then
     arrive in one hop, are compressed only once, and their sum has twice the rank.
-
-    Example:
-        >>> plan_exchange(4, Roles(0, [0, 1, 2], [0, 1, 2]))
-        (4, [0, 1, 2])
-        >>> plan_exchange(0.75, Roles(0, [0, 1, 2], [0, 1, 2]))
-        (0.5, ())
     """
     members = len(roles.members)
     # A member that owns no shard is hard to reach, so it must not receive every body.
     can_swap = len(roles.owners) == members <= MAX_MEMBERS_SWAPPING_FACTORS
-    if can_swap and is_low_rank(bits):
-        return 2 * bits / members, ()
-    return bits, roles.owners
+    if not (can_swap and is_low_rank(bits)):
+        return bits, roles.owners
+    share = 2 / members
+    # Vectors, and factors that are of rank 1 already, do not shrink with their budget.
+    if mean.planned_bits(share * bits) > MAX_SWAP_EXCESS * share * mean.planned_bits(bits):
+        return bits, roles.owners
+    return share * bits, ()
 
 
 class _Stage(IntEnum):
@@ -177,6 +177,9 @@ class Reduction:
         roles: the members, and the owners of shards.
         mail: carries the messages.
         pause: a function that is called between two polls of a busy device.
+
+    Attributes:
+        owners: the members that sum shards in this attempt; none if all swap their bodies.
     """
 
     def __init__(
@@ -189,15 +192,15 @@ class Reduction:
     ) -> None:
         self._pause = pause
         self.mean = mean
-        self._bits, owners = plan_exchange(bits, roles)
+        self._bits, self.owners = plan_exchange(mean, bits, roles)
         self._code_bits = code_bits(bits)
-        self._swaps_factors = not owners and is_low_rank(bits)
+        self._swaps_factors = not self.owners and is_low_rank(bits)
         self._machine = roles.machine
         self._members = roles.members
         self._everyone = frozenset(roles.members)
         self._mail = mail
         self._layout = mean.layout
-        self._shards = mean.shards(owners, self._bits)
+        self._shards = mean.shards(self.owners, self._bits)
         self._sent: dict[int, _SentBucket] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _SentBucket] = {}
