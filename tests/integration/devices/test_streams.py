@@ -32,7 +32,7 @@ def assert_agree(gradients: list[torch.Tensor]) -> None:
 @pytest.mark.parametrize("members", [2, 3, 5])
 @pytest.mark.parametrize("bits", WIDTHS)
 @pytest.mark.quick("0.5-3-triton")
-@pytest.mark.in_ci("*-2-triton", "*-3-triton", "4-3-plain torch", "1-3-plain torch")
+@pytest.mark.in_ci("*-2-triton", "*-3-triton", "1-5-triton", "4-3-plain torch", "1-3-plain torch")
 def test_synchronous_steps_have_no_race(bits, members, kernels, monkeypatch) -> None:
     with card_with(kernels) as card:
         means = new_means(members)
@@ -72,7 +72,7 @@ def test_the_checker_finds_an_embeddings_indices_that_the_script_stream_computes
         return sum(queued, indices), rows
 
     with card_with("triton") as card:
-        means = new_means(3)
+        means = new_means(5)  # Fewer members would swap their factors, and have no owners.
         monkeypatch.setattr(GradientMean, "sum_shard", sum_after_queueing)
         monkeypatch.setattr(TableRows, "_decode", decode_with_queued)
         synchronous_step(card, means, 0.5, step=0)

@@ -52,9 +52,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
         if seconds:
             clock.at_pause()
 
-    monkeypatch.setattr(
-        system, "time", SimpleNamespace(sleep=sleep, perf_counter=lambda: clock.now)
-    )
+    monkeypatch.setattr(system.System, "sleep", staticmethod(sleep))
+    monkeypatch.setattr(system.System, "monotonic", staticmethod(lambda: clock.now))
     monkeypatch.setattr(stores, "EXCLUSIVE", (*stores.EXCLUSIVE, "likes3"))
     monkeypatch.setattr(os, "fsync", lambda file: None)
     fsspec.register_implementation("likes3", LikeS3, clobber=True)

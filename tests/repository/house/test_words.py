@@ -183,13 +183,7 @@ TOGETHER = {
     "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 8 rounds\n"),
 }
 """For each example of several processes: the ranks that torchrun starts, and what it prints."""
-OF_TRAINERS = {
-    "huggingface_trainer.py",
-    "lightning_trainer.py",
-    "lora.py",
-    "finetune.py",
-    "check_two_gpus.py",
-}
+OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py", "finetune.py"}
 """tests/trainers and tests/repository/docs run these."""
 WITH_CONNECT = {"gpt.py"}
 """tests/sync/connect runs these."""

@@ -106,8 +106,8 @@ class Guard(NamedTuple):
             index: the next exchange.
 
         Example:
-            >>> Guard().prospects(bits=4, index=10)  # 0.5 bits follow only after a time at 1 bit.
-            {3: 24, 1: 24, 0.5: 58}
+            >>> Guard().prospects(bits=4, index=4)  # 0.5 bits follow only after a time at 1 bit.
+            {3: 30, 1: 30, 0.5: 64}
         """
         # The deciding reading arrives one exchange after its probe, and applies to the next.
         full_wait = self.patience + 2

@@ -1,6 +1,6 @@
 """Checks thinwire on two GPUs of one computer, as in a free notebook, and prints a table.
 
-python examples/check_two_gpus.py      # other arguments go to finetune.py
+    python bench/two_gpus.py      # other arguments go to examples/finetune.py
 
 It tests the GPUs, and then runs the LoRA tutorial on one of them and on both. On a computer without
 a GPU, two CPU threads take their place.
@@ -19,7 +19,8 @@ from pathlib import Path
 import torch
 
 THINWIRE = [sys.executable, "-m", "thinwire.cli"]
-SCRIPT = [sys.executable, str(Path(__file__).resolve().with_name("finetune.py")), *sys.argv[1:]]
+TUTORIAL = Path(__file__).resolve().parents[1] / "examples" / "finetune.py"
+SCRIPT = [sys.executable, str(TUTORIAL), *sys.argv[1:]]
 GPUS = torch.cuda.device_count()
 
 
