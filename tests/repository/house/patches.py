@@ -195,9 +195,10 @@ PATCHES = {
             "script.join_mode.synchronous.interrupt:_signal_arrives",
         ),
         Patch(
-            "while a script catches up: `open`, `torch.save`, safetensors' writer; the functions "
-            "of `os` and `shutil` that create, rename or remove; `write` of `sys.stdout` and "
-            "`sys.stderr`; the metrics of TensorBoard, W&B and MLflow",
+            "while a script catches up: `open`; the writers of torch, TorchScript, `torch.export`, "
+            "safetensors, h5py, Parquet and OpenCV; the functions of `os` and `shutil` that "
+            "create, rename or remove; `write` of `sys.stdout` and `sys.stderr`; "
+            "the metrics of TensorBoard, W&B and MLflow",
             "hold back false checkpoints and metrics, also under `tw.connect`",
             "sync.common.held_output:_patch sync.common.held_output:_mark_printed_lines",
         ),

@@ -2,8 +2,11 @@
 
 import os
 import shutil
+import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -75,6 +78,64 @@ def test_a_false_checkpoint_can_be_loaded_and_is_removed_unless_written_again(wa
     assert torch.load("epoch-0.pt") == "false"
     torch.save("true, and longer" * 99, "last.pt")
     assert files_left() == ["last.pt"]
+
+
+class Hdf5File:
+    """Writes without `open`, as h5py does."""
+
+    def __init__(self, name, mode="r") -> None:
+        descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        os.write(descriptor, b"false")
+        os.close(descriptor)
+
+
+def save_in_thread(name: str) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(torch.save, "false", "part.tmp")
+        pool.submit(os.replace, "part.tmp", name).result()
+
+
+def save_parquet(name: str) -> None:
+    sys.modules["pyarrow.parquet"].write_table(sys.modules["pyarrow"].table({"loss": [1]}), name)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
+@pytest.mark.parametrize("writer", ["jit", "trace", "export", "parquet", "hdf5", "thread"])
+def test_compiled_writers_and_new_threads_are_held_back(watch, writer, monkeypatch) -> None:
+    if writer == "parquet":
+        pytest.importorskip("pyarrow.parquet")
+    monkeypatch.setitem(sys.modules, "h5py", SimpleNamespace(File=Hdf5File))
+    model = torch.nn.Linear(2, 2)
+    inputs = (torch.ones(2),)
+    save = {
+        "jit": lambda name: torch.jit.save(torch.jit.script(model), name),
+        "trace": lambda name: torch.jit.trace(model, inputs).save(name),
+        "export": lambda name: torch.export.save(torch.export.export(model, inputs), name),
+        "parquet": save_parquet,
+        "hdf5": lambda name: Hdf5File(name, "w"),
+        "thread": save_in_thread,
+    }[writer]
+    Path("old.pt2").write_text("true")
+    watch.hold_output()
+    save("old.pt2")
+    save("new.pt2")
+    watch.end(3)
+    assert Path("new.pt2").exists()
+    assert files_left() == ["old.pt2"]
+    assert Path("old.pt2").read_text() == "true"
+
+
+def test_an_earlier_thread_and_a_kept_function_write_true_files(watch) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(torch.save, "old", "last.pt").result()
+        watch.hold_output()
+        pool.submit(torch.save, "true", "last.pt").result()
+    assert torch.load("last.pt") == "true"
+    save = torch.save
+    watch.end(3)
+    save("newer", "last.pt")
+    assert files_left() == ["last.pt"]
+    assert torch.load("last.pt") == "newer"
 
 
 def test_the_lines_of_logs_go_to_other_files(watch) -> None:

@@ -9,8 +9,9 @@ would be false. It must still find the files that it has written, since it may r
     printed lines              begin with `PREFIX`
     TensorBoard, W&B, MLflow   receive nothing
 
-Only the main thread is affected, and neither hidden files nor caches are. A file that is opened
-with "r+" is left alone, since `numpy.memmap` opens a dataset that way.
+Neither hidden files nor caches are affected. Nor is a thread that has run before, since it may still
+be saving a true checkpoint. A file that is opened with "r+" is left alone, since `numpy.memmap`
+opens a dataset that way.
 """
 
 from __future__ import annotations
@@ -23,15 +24,13 @@ import pathlib
 import shutil
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from threading import current_thread, main_thread
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 from weakref import ref
-
-import torch
 
 from thinwire.base.callers import package_of
 from thinwire.base.command import command_options
@@ -42,6 +41,32 @@ from thinwire.trainers.patch import replaced
 
 PREFIX = "[catching up] "
 SUFFIX = ".catch-up"
+
+
+class CompiledWriter(NamedTuple):
+    """A function that writes a whole file without Python's `open`.
+
+    Args:
+        module, class_name, name: identify the function. `class_name` is empty unless it is a method.
+        position, keyword: identify the argument that is the file's path.
+    """
+
+    module: str
+    class_name: str
+    name: str
+    position: int
+    keyword: str
+
+
+COMPILED_WRITERS = (
+    CompiledWriter("torch", "", "save", 1, "f"),
+    CompiledWriter("torch.jit._script", "RecursiveScriptModule", "save", 1, "f"),
+    CompiledWriter("torch.export", "", "save", 1, "f"),
+    CompiledWriter("safetensors.torch", "", "serialize_file", 1, "filename"),
+    CompiledWriter("safetensors.numpy", "", "serialize_file", 1, "filename"),
+    CompiledWriter("pyarrow.parquet", "", "write_table", 1, "where"),
+    CompiledWriter("cv2", "", "imwrite", 0, "filename"),
+)
 METRIC_SINKS = (
     ("torch.utils.tensorboard.writer", "FileWriter", "add_summary"),
     ("tensorboardX.writer", "FileWriter", "add_summary"),
@@ -74,6 +99,10 @@ class HeldOutput:
         self.new_paths: set[Path] = set()
         self._is_loading = is_loading
         self._process = os.getpid()
+        self._earlier_threads = {*threading.enumerate()} - {threading.main_thread()}
+        # Held during each patched call, so that `close` does not come in the middle of one.
+        self._lock = threading.RLock()
+        self._is_closed = False
         # The existing paths that the script has tried to remove in this step, and that are kept.
         self._spared: set[Path] = set()
         # What to do at the end with each file that is still open.
@@ -87,9 +116,17 @@ class HeldOutput:
 
     def _patch_libraries(self) -> None:
         """Holds back the output of the libraries that the script has imported so far."""
-        if (safetensors := sys.modules.get("safetensors.torch")) is not None:
-            self._patch(safetensors, "serialize_file", partial(self._write, "filename"))
-        self._mute_metrics()
+        for module, class_name, name, position, keyword in COMPILED_WRITERS:
+            self._patch_library(module, class_name, name, partial(self._write, position, keyword))
+        self._patch_library("h5py", "File", "__init__", self._open_hdf5)
+        for module, class_name, name in METRIC_SINKS:
+            self._patch_library(module, class_name, name, lambda *_, **__: None)
+
+    def _patch_library(self, module: str, class_name: str, name: str, replacement: Call) -> None:
+        owner = sys.modules.get(module)
+        owner = getattr(owner, class_name, None) if class_name else owner
+        if owner is not None and hasattr(owner, name):
+            self._patch(owner, name, replacement)
 
     def step_ends(self) -> None:
         """Runs after each step that the script has fast-forwarded."""
@@ -98,6 +135,8 @@ class HeldOutput:
 
     def close(self) -> None:
         """Lets the script write as usual, also through the files that it has opened meanwhile."""
+        with self._lock:
+            self._is_closed = True
         self._undo.close()
         for reference, release in self._open_files:
             if (file := reference()) is not None and not file.closed:
@@ -109,15 +148,19 @@ class HeldOutput:
         original = getattr(owner, name)
 
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if not self._is_script_writing():
-                return original(*args, **kwargs)
-            return replacement(original, *args, **kwargs)
+            if self._is_script_writing():
+                with self._lock:
+                    if not self._is_closed:  # The script may have kept a reference to `patched`.
+                        return replacement(original, *args, **kwargs)
+            return original(*args, **kwargs)
 
         self._undo.enter_context(replaced(owner, name, patched))
 
     def _is_script_writing(self) -> bool:
         """Returns whether the nearest caller outside this module and the stdlib is the script."""
-        if os.getpid() != self._process or current_thread() is not main_thread():
+        thread = threading.current_thread()
+        is_other_thread = thread in self._earlier_threads or thread.name.startswith("thinwire-")
+        if os.getpid() != self._process or is_other_thread:
             return False
         frame = inspect.currentframe()
         while frame is not None and frame.f_globals is globals():
@@ -126,16 +169,17 @@ class HeldOutput:
             if package_of(frame) in OWN_WRITERS:
                 return False
             frame = frame.f_back
-        return not (frame is None or package_of(frame) in OWN_WRITERS or self._is_loading())
+        if frame is None:  # As in `Thread(target=torch.save)`.
+            return thread is not threading.main_thread()
+        return not (package_of(frame) in OWN_WRITERS or self._is_loading())
 
     # Whole files.
 
     def _patch_files(self) -> None:
         for owner in (builtins, io, *PATHLIB_ACCESSORS):
             self._patch(owner, "open", self._open)
-        self._patch(torch, "save", partial(self._write, "f"))
         for name in ("link", "symlink"):
-            self._patch(os, name, partial(self._write, "dst"))
+            self._patch(os, name, partial(self._write, 1, "dst"))
         for name in ("mkstemp", "mkdtemp", "NamedTemporaryFile"):
             self._patch(tempfile, name, self._make_temporary)
         self._patch(os, "remove", self._remove)
@@ -169,13 +213,23 @@ class HeldOutput:
             self._note(path)
         return result
 
-    def _write(self, keyword: str, write: Call, *args: Any, **kwargs: Any) -> Any:
-        """Wraps a function whose second argument, named `keyword`, is the path that it writes."""
-        path = _output_path(args[1] if len(args) > 1 else kwargs.get(keyword))
+    def _write(self, position: int, keyword: str, write: Call, /, *args: Any, **kwargs: Any) -> Any:
+        """Wraps a function that writes the path in the argument with this position or keyword."""
+        path = _output_path(args[position] if len(args) > position else kwargs.get(keyword))
         if self._is_protected(path):
             return None
         self._note_if_new(path)
         return write(*args, **kwargs)
+
+    def _open_hdf5(
+        self, initialize: Call, file: Any, name: Any, mode: str = "r", *args: Any, **kwargs: Any
+    ) -> None:
+        """Wraps `h5py.File`. An overwrite goes to a second file, as the script may keep it open."""
+        path = None if mode.startswith("r") else _output_path(name)
+        if path is not None and mode == "w" and self._is_protected(path):
+            name = path = _held_log(path)
+        self._note_if_new(path)
+        initialize(file, name, mode, *args, **kwargs)
 
     def _make_folder(self, make: Call, path: Any, *args: Any, **kwargs: Any) -> Any:
         output = _output_path(path)
@@ -253,19 +307,12 @@ class HeldOutput:
             self._undo.callback(_restore, ref(file), os.dup(descriptor))
             _switch_to(_held_log(path), "a", file)
 
-    # Metrics.
+    # Printed lines.
 
     def _mark_printed_lines(self) -> None:
         for stream in {sys.stdout, sys.stderr}:
             if hasattr(stream, "__dict__"):
                 self._undo.enter_context(replaced(stream, "write", _LineMarker(stream.write)))
-
-    def _mute_metrics(self) -> None:
-        for module, class_name, name in METRIC_SINKS:
-            owner = sys.modules.get(module)
-            owner = getattr(owner, class_name, None) if class_name else owner
-            if hasattr(owner, name):
-                self._patch(owner, name, lambda *_, **__: None)
 
 
 class _LineMarker:
