@@ -12,7 +12,6 @@ DATA = {
     "mnist": "the four IDX files of MNIST",
     "cifar10": "train/ and test/, as recipes/cifar10/train.py describes them",
     "text": "the datasets that bench/suite/fine_tuning_jobs.py names",
-    "nanogpt": "a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run",
 }
 """What each folder under `--data` holds."""
 QUIET = "a quiet host"
@@ -69,7 +68,6 @@ PARTS = {
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),
-    "nanogpt": _headline("nanogpt", 7, "--clone {nanogpt}"),
     "to-scale": Part("headline", 5, "", ["bench.headline.to_scale"]),
     "overhead": Part("overhead", 15, QUIET, ["bench.overhead launches small full"]),
     "slow-link": Part("budgets", 10, LAB, ["bench.netlab.slow_link"]),
@@ -98,7 +96,7 @@ PARTS = {
         [
             f"bench.suite.other_jobs {IMAGES} --seeds 0 1 2",
             f"bench.suite.other_jobs {IMAGES} --ablate",
-            "bench.suite.earlier_rule --mnist {mnist} --seeds 0 1 2",
+            "bench.suite.bolder_rule --mnist {mnist} --seeds 0 1 2",
         ],
     ),
     "budgets": Part("budgets", 10, "", ["bench.suite.budgets"]),
@@ -119,9 +117,6 @@ PARTS = {
     "gradient-codec": Part("gradients", 1, QUIET, ["bench.gradients.coding"]),
     "gradient-hook": Part("gradients", 7, LAB, ["bench.gradients.link"]),
     "gradient-memory": Part("gradients", 3, "a GPU or its mock", ["bench.gradients.device_memory"]),
-    "full-fine-tuning": Part(
-        "gradients", 10, "", ["bench.gradients.full_fine_tuning --text {text}"]
-    ),
     "gradient-quality": Part(
         "gradients",
         90,
@@ -132,10 +127,7 @@ PARTS = {
         "harm",
         240,
         "",
-        [
-            f"bench.gradients.harm {IMAGES} --text {{text}} --seeds 0 1 2 --workers 2 8",
-            f"bench.gradients.harm {IMAGES} --text {{text}} --bits 4 3 1 0.5",
-        ],
+        [f"bench.gradients.harm {IMAGES} --text {{text}} --seeds 0 1 2 --workers 2 8"],
     ),
     "mnist": Part("papers", 2, "", ["bench.papers.mnist --data {mnist}"]),
     "cifar10": Part("papers", 120, "", ["bench.papers.cifar10 --data {cifar10}"]),

@@ -12,7 +12,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -101,6 +101,14 @@ def store(
         rows[:] = [row for row in rows if not find([row], **key)]
         rows.append({**key, **found, "command": command, **origin()})
     print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
+
+
+def store_if_missing(
+    name: str, command: str, key: Row, measure: Callable[[], Row], folder: Path = FOLDER
+) -> None:
+    """Like `store` with the results of `measure`, unless a reusable row has that key."""
+    if not find(reusable(name, folder), **key):
+        store(name, command, key, measure(), folder)
 
 
 def replace(

@@ -22,10 +22,6 @@ RATE = 100e6
 FLOAT16_HOOK = "torch's float16 hook"
 GRADIENT_HOOK = "gradient hook"
 TOP_K = "top-k"
-ALONE, DDP, FIRST, LATE = "alone", "ddp", "first", "late"
-FULL_RATE = "1gbit"
-LATE_AFTER = 4
-"""The second machine of the full fine-tuning starts after this step."""
 FURTHER_JOBS = {
     "distilbert": "DistilBERT on half of Banking77",
     "siren": "SIREN, a regression",
@@ -42,10 +38,7 @@ no added delay. All methods use DDP's learning rate and a single gradient bucket
 Each cell is the median of three seeds, with their range in parentheses. *Loss* is in bits per byte
 of held-out text. *MB* is the traffic of a network interface in its busier direction, including all
 headers. *Top-k* applies the compressor of Qsparse-local-SGD to the gradients: it sends the given
-percentage of the elements in two bits each, with error feedback.
-
-**The hook's rows come from an earlier codec,** which sent the same number of bytes, but took its
-scales from past gradients. They have not been measured with the present one."""
+percentage of the elements in two bits each, with error feedback."""
 PICTURE = f"![The loss against the bits on the link, for the hook, PowerSGD and top-k]({NAME}.png)"
 QUALITY = """\
 Workers in one process train [these recipes](fine_tunings.md), and split each batch equally. They
@@ -59,8 +52,7 @@ per parameter that the workers actually sent, including the first four steps, wh
 the exact one: the ratio of their losses, and the difference in accuracy.
 
 The codec's levels were tuned on single gradients of BERT-Tiny, of all weights of Pythia, and of the
-GPT. Its scale was chosen on BERT-Tiny, the GPT and small synthetic jobs. A job or a width that
-has no row has not been measured with this codec."""
+GPT. Its scale was chosen on BERT-Tiny, the GPT and small synthetic jobs."""
 CODING = """\
 One thread compresses normally distributed gradients of 448 tensors, and each figure is the median
 CPU time of 21 calls. *In copies* is that time as a multiple of `Tensor.copy_` on as many elements.
@@ -70,18 +62,6 @@ DEVICE_MEMORY = """\
 One machine holds the gradients of SmolLM2-135M on the mock of a GPU that `make cuda` uses, and
 takes one exchange. The figures are bytes per parameter beyond the gradients, as torch's own
 allocator counts them. With three machines, each sums one shard."""
-FULL = f"""\
-[An ordinary script](../gradients/full_script.py) trains all weights of SmolLM2-135M on a CPU, with
-AdamW, for 32 steps of 4 samples. With thinwire, the second machine starts after step {LATE_AFTER},
-and the link has 1 Gbit/s. *Peak* is the largest resident memory of the training process, so it
-includes thinwire's libraries, its messages, and memory that the allocator has not returned. *Extra*
-is the difference from one machine, in bytes per parameter. Each figure is from one run."""
-WAYS = {
-    ALONE: "one machine",
-    DDP: "a rank of DDP",
-    FIRST: "thinwire, the first machine",
-    LATE: "thinwire, the late machine",
-}
 FACTORING = """\
 One thread does one machine's work in a two-machine exchange, for the 22.7 M parameters of MiniLM.
 Half of the parameters are in an embedding table, of which the step uses 150 rows. *MB* is the
@@ -180,22 +160,6 @@ def _device_memory_table(rows: Sequence[Row]) -> str:
     return table(("bits", "kept", "peak, 2 machines", "peak, 3 machines"), lines)
 
 
-def _full_table(rows: Sequence[Row]) -> str:
-    alone = fmean(row["peak_bytes"] for row in find(rows, way=ALONE))
-    lines = []
-    for way, label in WAYS.items():
-        own = find(rows, way=way)
-        peak = fmean(row["peak_bytes"] for row in own)
-        losses = [row["loss"] for row in own]
-        widths = own[0].get("steps_by_width", {}).items()
-        shared = ", ".join(f"{steps} at {format_width(float(bits))}" for bits, steps in widths)
-        extra = "" if way == ALONE else f"{(peak - alone) / own[0]['parameters']:.1f}"
-        lines.append(
-            [label, f"{peak / 1e9:.2f}", extra, spread(fmean(losses), losses, ".4f"), shared]
-        )
-    return table(("process", "peak, GB", "extra", "held-out loss", "shared steps"), lines)
-
-
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     parts = ["# Compressed gradients in every step"]
@@ -203,7 +167,6 @@ def page(rows: Sequence[Row]) -> list[str]:
         ("link", "The DDP hook beside torch's", LINK, _link_table),
         ("quality", "Fine-tunings beside exact gradients", QUALITY, _quality_table),
         ("device memory", "Memory on the device", DEVICE_MEMORY, _device_memory_table),
-        ("full", "A full fine-tuning with a late machine", FULL, _full_table),
         ("coding", "The time of the codec", CODING, _coding_table),
         ("factoring", "The time of low-rank factors", FACTORING, _factoring_table),
     ):

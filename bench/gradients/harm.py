@@ -88,8 +88,7 @@ def main() -> None:
     widths = [checked_width("--bits", bits) for bits in asked.bits or ()] or [GUARDED]
     for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *widths)):
         key = {"job": job, "workers": N, "bits": bits, "seed": seed}
-        if not stored.find(stored.reusable(NAME, asked.out), **key):
-            stored.store(NAME, COMMAND, key, known[job](seed, bits, N), asked.out)
+        stored.store_if_missing(NAME, COMMAND, key, partial(known[job], seed, bits, N), asked.out)
     print("`python -m bench.pages` writes the page")
 
 

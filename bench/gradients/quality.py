@@ -68,11 +68,14 @@ def main() -> None:
         "thin": further_jobs.thin,
     }
     known = {name: cache(make) for name, make in makers.items()}
+
+    def measure(job: str, seed: int, bits: float, workers: int) -> dict[str, float]:
+        return train(known[job](), seed, bits, workers)
+
     widths = [checked_width("--bits", bits) for bits in asked.bits]
     for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *widths)):
         key = {"kind": "quality", "job": job, "workers": N, "bits": bits, "seed": seed}
-        if not stored.find(stored.reusable(NAME, asked.out), **key):
-            stored.store(NAME, COMMAND, key, train(known[job](), seed, bits, N), asked.out)
+        stored.store_if_missing(NAME, COMMAND, key, partial(measure, job, seed, bits, N), asked.out)
     print("`python -m bench.pages` writes the page")
 
 

@@ -62,26 +62,11 @@ UNEQUAL = """\
 The same script trains the layers of BERT-Tiny, with 8 micro-batches in a step. Here steps do sleep:
 a micro-batch takes 40 ms on the first machine, and 120 ms on the second. No `--speed` is given."""
 UNEQUAL_NOTES = "The ideal speedup is 1.33."
-NANOGPT = """\
-The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
-for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and trains on
-Tiny Shakespeare. We ran that command on one machine and on two numbered machines. The script has no
-`DataLoader`, so its steps cannot be split, and each machine takes all steps, on different data."""
-NANOGPT_NOTES = """\
-The script prints a loss estimated from 20 random batches, and keeps the checkpoint with the best
-estimate. *Held-out loss* is that checkpoint's loss on the whole validation text. Since the
-checkpoint may be from an earlier step, the seconds here are measured to the end of the script.
-thinwire's lower loss comes from training on twice the data, and probably from orthogonalization:
-[Muon gains more on one machine](peers.md).
-
-**With a fixed number of steps that cannot be split, a second machine makes the run slower.** For
-numbered machines, the log's forecast is relative to one machine that trains on as much data."""
 SCALE = f"""\
 **Every cell is simulated.** Join mode's real protocol runs in virtual time, through a listener,
 with a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,}
 tokens on a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. Each cell gives the speedup over one such
-machine on the same data, and the link's traffic in both directions together. All runs take local
-steps, even where a real run would choose synchronous steps."""
+machine on the same data, and the link's traffic in both directions together."""
 SCALE_NOTES = """\
 A star marks a run that warns that a second machine does not speed it up. More tokens per step help
 as much as a faster link does. At 1,000 Mbit/s a run chooses shorter rounds, which spend more time
@@ -152,15 +137,6 @@ def _banking(rows: Sequence[Row]) -> str:
     return table([*HEAD, "accuracy", "first forecast"], lines)
 
 
-def _nanogpt(rows: Sequence[Row]) -> str:
-    alone = Result.of(rows, "nanogpt", ALONE)
-    lines = [
-        [*Result.of(rows, "nanogpt", row["method"]).cells(alone), f"{row['printed']:.3f}"]
-        for row in rows
-    ]
-    return table([*HEAD, "printed at step 2,000"], lines)
-
-
 def _count(parameters: float) -> str:
     return f"{parameters / 1e9:g} B" if parameters >= 1e9 else f"{parameters / 1e6:g} M"
 
@@ -187,7 +163,6 @@ def page(rows: Sequence[Row]) -> list[str]:
         ("lora", "LoRA on SmolLM2-135M", LORA, _lora, LORA_NOTES),
         ("banking", "MiniLM on Banking77", BANKING, _banking, BANKING_NOTES),
         ("unequal", "A slower second machine", UNEQUAL, _banking, UNEQUAL_NOTES),
-        ("nanogpt", "A published recipe", NANOGPT, _nanogpt, NANOGPT_NOTES),
         ("scale", "To scale", SCALE, _scale, SCALE_NOTES),
     ):
         if own := find(rows, job=job):

@@ -3,11 +3,9 @@
     sudo python -m bench.headline.run lora --seeds 0 1 2
     sudo python -m bench.headline.run banking --data BANKING77
     sudo python -m bench.headline.run unequal --data BANKING77
-    sudo python -m bench.headline.run nanogpt --clone DIR
 
-DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. BANKING77
-holds that dataset's train.csv and test.csv. Stored runs are left out, unless --again is given.
-Run nothing beside this. Needs root on Linux.
+BANKING77 holds that dataset's train.csv and test.csv. Stored runs are left out, unless --again is
+given. Run nothing beside this. Needs root on Linux.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
@@ -44,24 +41,17 @@ LORA = {
     MUON: ["--muon"],
     DDP: ["--accumulation=1", "--ddp"],
 }
-NANOGPT = {THINWIRE: [], ALONE: []}
 BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
-METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
+METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING}
 """What each method adds to its script's arguments."""
-SCORES = ("loss", "printed", "accuracy")
-NANOGPT_ON_CPU = {
-    "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
-    "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,
-    "dropout": 0.0, "batch_size": 12,
-}  # fmt: skip
+SCORES = ("loss", "accuracy")
 
 
-def launcher_of(host: int, batch: str) -> list[str]:
+def launcher_of(host: int) -> list[str]:
     """Returns what the README puts before a machine's script."""
     readme = (stored.ROOT / "README.md").read_text(encoding="utf-8")
     options = re.findall(r"thinwire (run (?!--hosts).*?)python train.py +#", readme)[host].split()
-    numbers = ["--machine", f"{host}/2"] if batch == "keep" else []
-    return [sys.executable, "-m", "thinwire.cli", *options, *numbers]
+    return [sys.executable, "-m", "thinwire.cli", *options]
 
 
 def invitation_of(folder: Path, host: str) -> str:
@@ -72,11 +62,15 @@ def invitation_of(folder: Path, host: str) -> str:
 
 
 def measure(
-    method: str, script: list[str], files: Path | None, batch: str, rate: float = RATE,
-    trip: float | None = TRIP, options: Sequence[str] = (), on_second: Sequence[str] = (),
+    method: str,
+    script: list[str],
+    rate: float = RATE,
+    trip: float | None = TRIP,
+    options: Sequence[str] = (),
+    on_second: Sequence[str] = (),
     meanwhile: Callable[[Lab, Path], None] = lambda lab, log: None,
-) -> stored.Row:  # fmt: skip
-    """Runs a script on one host or on two, each in its own folder with a copy of some files.
+) -> stored.Row:
+    """Runs a script on one host or on two, each in its own folder.
 
     The second host gets the variables `on_second`, and `meanwhile` runs beside the scripts.
     """
@@ -87,14 +81,11 @@ def measure(
         with jobs.together() as running:
             for host, folder in enumerate(folders):
                 folder.mkdir()
-                if files is not None:
-                    shutil.copytree(files, folder, dirs_exist_ok=True)
-                    (folder / "bench.py").unlink(missing_ok=True)  # nanoGPT's hides our package.
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
                 command += on_second if host else ()
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
-                    command += [*launcher_of(host, batch), *options]
+                    command += [*launcher_of(host), *options]
                     environment[VARIABLE] = invitation_of(folders[0], lab.address(0))
                 if method == DDP:
                     environment |= jobs.variables(host, 2, lab.address(0), PORT)
@@ -130,9 +121,6 @@ def measure(
 
 def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
     job = asked.job
-    if job == "nanogpt":
-        options = [f"--{name}={value}" for name, value in NANOGPT_ON_CPU.items()]
-        return ["-m", "bench.headline.timed_nanogpt", "config/train_shakespeare_char.py", *options]
     from huggingface_hub import snapshot_download
 
     # The hosts have no way to the hub.
@@ -151,15 +139,13 @@ def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
     command = f"python -m bench.headline.run {asked.job}"
-    # nanoGPT has no DataLoader, so its steps cannot be split.
-    batch = "keep" if asked.job == "nanogpt" else "split"
     for seed in asked.seeds:
         for method, arguments in METHODS[asked.job].items():
             key = {"job": asked.job, "method": method, "seed": seed}
             is_stored = stored.find(stored.reusable(NAME, asked.out), **key)
             if method in asked.methods and (asked.again or not is_stored):
                 script = [*script_of(asked, seed), *arguments]
-                found = measure(method, script, asked.clone, batch, options=["--sync", "updates"])
+                found = measure(method, script, options=["--sync", "updates"])
                 stored.store(NAME, command, key, found, asked.out)
     print("`python -m bench.pages` writes the page")
 
@@ -170,15 +156,12 @@ def main() -> int:
     parser.add_argument("--data", type=Path, help="the folder of Banking77")
     parser.add_argument("--again", action="store_true", help="replace stored runs")
     parser.add_argument("--samples", type=int, help="shortens the job, for a trial with --out")
-    parser.add_argument("--clone", type=Path, help="of nanoGPT")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument(
         "--methods", nargs="+", choices=LORA | BANKING, default=list(LORA | BANKING)
     )
     parser.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = parser.parse_args()
-    if asked.job == "nanogpt" and (asked.clone is None or asked.seeds != [0]):
-        parser.error("nanogpt needs --clone DIR, and takes no --seeds: its script sets its own")
     if asked.job in ("banking", "unequal") and asked.data is None:
         parser.error(f"{asked.job} needs --data DIR")
     if asked.samples and asked.out == stored.FOLDER:

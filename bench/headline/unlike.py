@@ -36,7 +36,7 @@ def compare() -> None:
     script = [*script_of(argparse.Namespace(job="lora", samples=None), 0), "--each-step"]
     unlike = {"on_second": ["ATEN_CPU_CAPABILITY=default"], "meanwhile": bad_minute}
     for method, more in ((THINWIRE, unlike), (ALONE, {})):
-        found = measure(method, script, None, "split", RATE, None, **more)
+        found = measure(method, script, RATE, None, **more)
         del found["losses"]
         print(method, found, flush=True)
 

@@ -56,7 +56,7 @@ def train_together(script: list[str], top: Path, lab: Lab) -> list[dict[str, obj
             folder.mkdir()
             invitation = {VARIABLE: invitation_of(folders[0], lab.address(0))}
             command = [*on_host(lab, host), "env", f"--chdir={folder}", f"XDG_CACHE_HOME={folder}"]
-            command += [*launcher_of(min(host, 1), "split"), sys.executable, "-u", *script]
+            command += [*launcher_of(min(host, 1)), sys.executable, "-u", *script]
             running.append(jobs.start(command, invitation, folder / "log"))
         try:
             for _ in range(int(TIMEOUT)):
@@ -82,7 +82,7 @@ def compare() -> None:
         found = train_together(script, Path(top), lab)
     assert len({each["model"] for each in found}) == 1, "the models differ"
     print(f"four machines: a held-out loss of {found[0]['loss']:.4f}", flush=True)
-    print(f"one machine: {measure(ALONE, script, None, 'split')['loss']:.4f}")
+    print(f"one machine: {measure(ALONE, script)['loss']:.4f}")
 
 
 if __name__ == "__main__":

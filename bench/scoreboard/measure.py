@@ -65,7 +65,7 @@ def _real_runs(job: RealJob, seed: int, data: Path) -> Iterator[tuple[str, Row]]
     yield ALONE, _run_alone(*script)
     for method in job.methods:
         way, command = ways[method]
-        row = run.measure(way, command, None, "split", job.rate, trip=0.0)
+        row = run.measure(way, command, job.rate, trip=0.0)
         if method != THINWIRE:
             row.pop("losses", None)  # Only the tutorial's picture shows them.
         yield method, row
@@ -74,7 +74,7 @@ def _real_runs(job: RealJob, seed: int, data: Path) -> Iterator[tuple[str, Row]]
 @cache
 def _run_alone(*script: str) -> Row:
     """Times one machine once for all links."""
-    return run.measure(headline_page.ALONE, [*script], None, "split")
+    return run.measure(headline_page.ALONE, [*script])
 
 
 def _demo_runs(job: RealJob) -> Iterator[tuple[str, Row]]:

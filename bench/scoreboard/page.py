@@ -35,7 +35,7 @@ total of one machine in both directions. *The host's limit* is two processes tha
 every step, with no link to wait for. PowerSGD is torch's hook, with rank 8 and one gradient bucket.
 
 - [The LoRA tutorial](../../docs/getting-started/fine-tune-with-lora.md) trains adapters of 2.44M
-  parameters, in 96 steps of 128 tokens.
+  parameters, in 96 steps of 128 tokens. They are of rank 8 already, so PowerSGD sends them whole.
 - [The demo](../../examples/train.py) trains 450,000 parameters on scikit-learn's digits,
   in 240 steps.
 - A `Trainer` fine-tunes all 22.7M parameters of all-MiniLM-L6-v2, in 100 steps of 32 samples.
@@ -54,7 +54,9 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
   steps and links are stretched for both methods: threefold on 8 machines, and eightfold on 16.
 
 *Whole run* is thinwire's speedup from the first step to the last, and *second half* that of the
-later steps. DDP's figure is of its later steps. *Limit* is the speedup if the link cost nothing.
+later steps. Checking a script and timing it on one machine take about as long as seven unsplit
+steps, which weighs on these short runs, and most on many machines. DDP's figure is of its later
+steps. *Limit* is the speedup if the link cost nothing.
 *Learned* is the fall of the held-out loss, as a percentage of the fall on one machine."""
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
+from functools import partial
 
 from torch import nn
 
@@ -62,10 +63,10 @@ def measure(name: str, task: Task, bits: float, seed: int) -> stored.Row:
         methods = ("alone", "joined")
         steps = EPOCH // MACHINES
     if not bits:
-        return {"loss": run.train(task, run.Run(methods[0], 1, 1), seed)["loss"]}
+        return {"loss": run.rounded_figures(task, run.Run(methods[0], 1, 1), seed)["loss"]}
     stages, time = chosen(task.model(0), steps, bits)
     schedule = tuple(map(tuple, stages.chosen))
-    found = run.train(task, run.Run(methods[1], MACHINES), seed, H=schedule)
+    found = run.rounded_figures(task, run.Run(methods[1], MACHINES), seed, H=schedule)
     return {"loss": found["loss"], "time": round(time / task.steps, 3), "H": stages.text}
 
 
@@ -79,10 +80,8 @@ def main() -> None:
         for seed in asked.seeds:
             for bits in (0, *BUDGETS):
                 key = {"task": name, "budget": bits, "seed": seed}
-                if not stored.find(stored.reusable(NAME, asked.out), **key):
-                    found = measure(name, known[name], bits, seed)
-                    found["loss"] = float(f"{found['loss']:.5g}")
-                    stored.store(NAME, COMMAND, key, found, asked.out)
+                figures = partial(measure, name, known[name], bits, seed)
+                stored.store_if_missing(NAME, COMMAND, key, figures, asked.out)
     print("`python -m bench.pages` writes the page")
 
 

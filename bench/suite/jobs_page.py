@@ -47,7 +47,7 @@ EARLIER = {
     "damping": "more slack before a step size falls",
     "all": "all of these",
 }
-"""The differences of earlier_rule.py."""
+"""The differences of bolder_rule.py."""
 EARLIER_JOBS = ("gan", "moe", "siren")
 Rows = Sequence[stored.Row]
 
@@ -162,7 +162,7 @@ def page(rows: Rows) -> list[str]:
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
         "## A bolder rule",
         "A more aggressive rule for the outer step suits three of these jobs better. Each row "
-        "switches on [one of its differences](../suite/earlier_rule.py) from the default. Each "
+        "switches on [one of its differences](../suite/bolder_rule.py) from the default. Each "
         "cell is the loss divided by one machine's, with a quarter of the batch.",
         stored.table(
             ["difference", "GAN", "mixture of experts", "SIREN"],

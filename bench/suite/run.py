@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import copy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -105,6 +106,12 @@ def begin_measuring(p: argparse.ArgumentParser) -> argparse.Namespace:
     return asked
 
 
+def rounded_figures(task: Task, run: Run, seed: int, **changed: Any) -> stored.Row:
+    """Returns the results of `train`, with five digits."""
+    figures = train(task, run, seed, **changed)
+    return {name: float(f"{value:.5g}") for name, value in figures.items()}
+
+
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
@@ -114,9 +121,8 @@ def main() -> None:
         for seed in asked.seeds:
             for run in runs_of(name, known[name]):
                 key = {"task": name, **run._asdict(), "seed": seed}
-                if not stored.find(stored.reusable(NAME, asked.out), **key):
-                    found = {n: float(f"{v:.5g}") for n, v in train(known[name], run, seed).items()}
-                    stored.store(NAME, COMMAND, key, found, asked.out)
+                measure = partial(rounded_figures, known[name], run, seed)
+                stored.store_if_missing(NAME, COMMAND, key, measure, asked.out)
     print("`python -m bench.pages` writes the page")
 
 

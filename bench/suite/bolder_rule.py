@@ -1,8 +1,8 @@
 """Why a bolder rule suits some small jobs better: each of its differences, switched on alone.
 
-    python -m bench.suite.earlier_rule --mnist DIR --seeds 0 1 2    # a quarter of an hour
+    python -m bench.suite.bolder_rule --mnist DIR --seeds 0 1 2    # a quarter of an hour
 
-It is the default method of releases up to 0.2.20261231. Results go to bench/results/jobs.json.
+Results go to bench/results/jobs.json.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from thinwire.algorithm.default_method import damping, orthogonalize, step_size,
 from thinwire.algorithm.default_method.missing_steps import limit_of_earlier_releases
 from thinwire.algorithm.default_method.rule import Method, State
 
-COMMAND = "python -m bench.suite.earlier_rule"
+COMMAND = "python -m bench.suite.bolder_rule"
 
 
 def _boost() -> AbstractContextManager[Any]:
