@@ -27,7 +27,7 @@ MAX_LOSS_RISE = 0.02
 ABOUT = """\
 `make scoreboard` measures this page with default settings, and marks each figure that has fallen.
 A machine is a network namespace on one Linux host. **No GPU has run any of it.** The host's speed
-varies, so a difference of a tenth between two single runs is within the noise."""
+varies from minute to minute, so single runs of a real job can differ by a quarter."""
 REAL = """\
 Each machine has one CPU thread. Times run from the start of the first step until the last machine
 has saved its model, so they include the machines' meeting and thinwire's checks. Traffic is the

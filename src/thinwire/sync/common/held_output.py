@@ -9,9 +9,9 @@ would be false. It must still find the files that it has written, since it may r
     printed lines              begin with `PREFIX`
     TensorBoard, W&B, MLflow   receive nothing
 
-Neither hidden files nor caches are affected. Nor is a thread that has run before, since it may still
-be saving a true checkpoint. A file that is opened with "r+" is left alone, since `numpy.memmap`
-opens a dataset that way.
+Neither hidden files nor caches are affected. Nor is a thread that was already running, since it may
+still be saving a true checkpoint. A file that is opened with "r+" is left alone, since
+`numpy.memmap` opens a dataset that way.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class CompiledWriter(NamedTuple):
     """A function that writes a whole file without Python's `open`.
 
     Args:
-        module, class_name, name: identify the function. `class_name` is empty unless it is a method.
+        module, class_name, name: identify the function. Only a method has a `class_name`.
         position, keyword: identify the argument that is the file's path.
     """
 
