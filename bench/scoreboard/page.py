@@ -52,6 +52,7 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
   shortened to a quarter, so its overhead on the host counts fourfold.
 - **On more machines,** a pass shrinks in proportion to the batch. All machines share two cores, so
   steps and links are stretched for both methods: threefold on 8 machines, and eightfold on 16.
+  These runs end before the guard would allow fewer than 4 bits.
 
 *Whole run* is thinwire's speedup from the first step to the last, and *second half* that of the
 later steps. Checking a script and timing it on one machine take about as long as seven unsplit
