@@ -67,3 +67,50 @@ def test_several_ranks_see_parts_only_if_the_user_accepts_that(looking, option, 
     assert warning in warnings_in(logs), logs
     assert re.search(r"line \d+ of \S*train.py passes on", " ".join(logs[0].split())), logs
     assert looking.distance(0, 1) < 0.02
+
+
+DETECTOR = '''
+import sys
+import torch
+from torch import nn
+
+class Detector(nn.Linear):
+    def forward(self, batch):
+        scores = super().forward(batch["images"])
+        if sys.argv[1] == "centered":
+            scores = scores - scores.mean(0)
+        if "owners" not in batch:
+            return (scores - 1).square().mean(0)
+        targets = torch.zeros_like(scores).index_add(0, batch["owners"], batch["objects"])
+        return (scores - targets).square().mean(0)
+
+def collate(images):
+    if sys.argv[1] == "centered":
+        return {"images": torch.stack(images)}
+    owners = torch.arange(len(images)).repeat_interleave(2)
+    images = torch.stack(images)
+    return {"owners": owners, "objects": images[owners, :3], "images": images}
+
+torch.manual_seed(0)
+model = Detector(8, 3)
+first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+images = [*torch.randn(16 * int(sys.argv[3]), 8)]
+for batch in torch.utils.data.DataLoader(images, 16, collate_fn=collate):
+    optimizer.zero_grad()
+    model(batch).sum().backward()
+    optimizer.step()
+torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+'''
+
+
+@pytest.mark.in_ci("labels")
+@pytest.mark.parametrize("style", ["labels", "centered"])
+def test_labels_without_a_row_for_each_sample_are_no_coupling(run, style):  # noqa: F811
+    warnings = {"whole-steps"} if style == "centered" else set()
+    Path("train.py").write_text(DETECTOR)
+    run.style = style
+    _, logs = ended(run.listen("--machines 2 --speed 1"), run.join("--speed 1"))
+    assert warnings_in(logs[:1]) == warnings, logs
+    assert ("split the 16 samples" in logs[0]) == (not warnings), logs
+    assert run.distance(0) < 0.01

@@ -266,7 +266,7 @@ class SplitChoice:
         model_cut = at_model.checks.cut
         # A recurrent model may keep a state for each row, which stays on one machine.
         cuts_samples = self.split is self.training.in_loader
-        if cuts_samples and refusal and refusal.couples_rows and not self.needs_steady_rows:
+        if cuts_samples and refusal and self._model_couples_samples and not self.needs_steady_rows:
             at_model.need(refusal.reason)
         reason = at_model.why_needed
         if not (reason and self._policy.can_split_at_model and model_cut is not None):
@@ -285,12 +285,17 @@ class SplitChoice:
         else:
             self._cannot_split_at_model(reason, refusal.reason)
 
+    @property
+    def _model_couples_samples(self) -> bool:
+        refusal = self._at_model.checks.refusal
+        return refusal is not None and refusal.couples_samples(self._step_sampler.cut.items)
+
     # No split.
 
     def _cannot_split_at_model(self, why_needed: str, why_not: str) -> None:
         """Lets one machine train, unless a loop only looks at its batch and may see parts."""
         refusal = self._at_model.checks.refusal
-        only_looks = why_needed == self._why_looks and not (refusal and refusal.couples_rows)
+        only_looks = why_needed == self._why_looks and not self._model_couples_samples
         if only_looks and not self._policy.must_be_exact:
             self.log.sees_parts(why_needed)
             return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -29,10 +29,25 @@ MAX_CHECKS = 16
 
 
 class Refusal(NamedTuple):
-    """Why a call is not split, and whether that is because it couples the rows of a batch."""
+    """Why a call is not split.
+
+    Args:
+        reason: for the log.
+        couples_rows: whether the parts could be computed, but did not add up.
+        whole_lengths: the first dimension of each argument that the parts were given whole.
+    """
 
     reason: str
     couples_rows: bool
+    whole_lengths: Collection[int]
+
+    def couples_samples(self, samples: int) -> bool:
+        """Returns whether the call needs the samples of a batch of this size together.
+
+        If the parts were given all samples, their rows were something else, such as the objects in
+        a detector's images. That says nothing about a loader's smaller batches.
+        """
+        return self.couples_rows and samples not in self.whole_lengths
 
 
 class CallChecks:
@@ -64,7 +79,7 @@ class CallChecks:
         cut = choose_cut(Recipe(arguments.rows, has_batch_norm=has_batch_norm), machines=2)
         if cut.reason and arguments.rows > 1:  # This is not kept: a later batch may be larger.
             too_few = NotSeparable(f"gets too few rows: {cut.reason.partition(', and')[0]}")
-            self._refuse(module, too_few)
+            self._refuse(module, arguments, too_few)
             return None
         layout = layouts[signature] = self._check(module, call, arguments)
         is_first = not any(torch.is_tensor(t) and t.requires_grad for t in arguments.leaves)
@@ -74,22 +89,23 @@ class CallChecks:
 
     def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         if is_inside("torch.utils.checkpoint"):
-            self._refuse(module, NotSeparable("runs inside a checkpoint"))
+            self._refuse(module, arguments, NotSeparable("runs inside a checkpoint"))
             return None
         start_time = REAL.monotonic()
         try:
             return check_call(module, call, arguments)
         except NotAdditive as error:
-            self._refuse(module, error)
+            self._refuse(module, arguments, error)
             return None
         finally:
             self.seconds += REAL.monotonic() - start_time
 
-    def _refuse(self, module: nn.Module, error: NotAdditive) -> None:
+    def _refuse(self, module: nn.Module, arguments: Arguments, error: NotAdditive) -> None:
         caller = next(frames_outside(()))
         place = f"line {caller.f_lineno} of {caller.f_code.co_filename}"
         reason = f"the {type(module).__name__} that {place} calls {error}"
-        self.refusal = self.refusal or Refusal(reason, not isinstance(error, NotSeparable))
+        couples_rows = not isinstance(error, NotSeparable)
+        self.refusal = self.refusal or Refusal(reason, couples_rows, arguments.whole_lengths)
 
 
 def _is_checkable(module: nn.Module, arguments: Arguments) -> bool:

@@ -44,6 +44,11 @@ class Arguments:
         )
         return (*kinds,), (*self.cut,)
 
+    @property
+    def whole_lengths(self) -> set[int]:
+        """The first dimension of each tensor that is not cut."""
+        return {*map(_length_of, self.leaves)} - {0, self.rows}
+
     def apply(self, call: Callable[..., Any], rows_of: Callable[[Tensor], Tensor]) -> Any:
         """Makes the call, with `rows_of` each tensor that has the rows."""
         leaves = [*self.leaves]
