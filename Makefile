@@ -1,6 +1,6 @@
-# Each target sets up its environment first; Python 3.10+, git and make are all that must be there.
-# PYTHON=python3.12 chooses another interpreter. CONTRIBUTING.md lists the targets.
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# Each target sets up its environment first; Python 3.15, git and make are all that must be there.
+# PYTHON=python3.13 chooses another interpreter. CONTRIBUTING.md lists the targets.
+PYTHON ?= $(shell command -v python$$(cat .python-version) || command -v python3)
 BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
@@ -38,9 +38,9 @@ exhaustive: .venv/ready ## what CI has no time for: most process tests of local 
 minio: .venv/ready ## the bucket's contract and stores against a real MinIO on loopback, which it starts and ends
 	$(BIN)/python -m tests.local_steps.store_rounds.with_minio $(MINIO)
 
-# About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.
-# torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.
-oldest: .venv-oldest/ready ## the quick tests with the oldest versions allowed, on the oldest Python that is here
+# About 6 GB, once: PyPI's torch for Linux brings CUDA. What warns here are old versions, of each other.
+# Only this environment has torchft and TorchScript. The tests of trainers are skipped.
+oldest: .venv-oldest/ready ## the quick tests with the oldest versions allowed, on Python 3.13; OLDEST=path names that
 	.venv-oldest/bin/thinwire doctor --warm
 	.venv-oldest/bin/python -m pytest $(IN_TWO) -m "$(QUICK)" -W default
 
@@ -90,8 +90,7 @@ docs: .venv-docs/ready ## build the manual, build/docs/site/index.html; fails on
 lint: .venv/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@if $(BIN)/python -c "import sys; sys.exit(sys.version_info >= (3, 15))"; then $(MAKE) --no-print-directory types; \
-	else echo "types are not checked: mypy needs the NumPy of constraints.txt, and so Python 3.14 or older"; fi
+	$(MAKE) --no-print-directory types
 
 # Each system has its own cache. POSIX_ONLY serves commands that refuse to run on Windows.
 POSIX_ONLY := 'hub/journal\.py'
@@ -138,24 +137,22 @@ endef
 	$(PYTHON) -m venv --clear .venv
 	$(install)
 
-# The versions of constraints.txt, but for torch and the Triton that it brings.
+# For Linux, PyPI's torch is the CUDA build.
 CUDA_PIP := .venv-cuda/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
-CUDA_REST := -c .venv-cuda/constraints.txt -r tests/integration/cuda/requirements.txt -e ".[export,hf,lightning,test]"
+CUDA_REST := -c constraints.txt -r tests/integration/cuda/requirements.txt -e ".[export,hf,lightning,test]"
 .venv-cuda/ready: pyproject.toml constraints.txt tests/integration/cuda/requirements.txt
 	@echo "installing into .venv-cuda, which takes some minutes"
 	$(PYTHON) -m venv --clear .venv-cuda
-	grep -v -E '^(torch|triton)==' constraints.txt > .venv-cuda/constraints.txt
-	$(CUDA_PIP) -c tests/integration/cuda/requirements.txt torch uv
+	$(CUDA_PIP) uv
 	.venv-cuda/bin/uv pip install --quiet --python .venv-cuda $(CUDA_REST) || $(CUDA_PIP) $(CUDA_REST)
 	touch $@
 
-OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/python3) python3.11 python3.12 \
-	python3.13 python3,$(shell $(p) -c "" 2>/dev/null && echo $(p))))
+OLDEST ?= python3.13
 .venv-oldest/ready: pyproject.toml
 	$(OLDEST) -m venv --clear .venv-oldest
 	.venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check uv
 	.venv-oldest/bin/uv pip install --python .venv-oldest --resolution lowest-direct --compile-bytecode \
-		-e ".[demo,export,gpu,hub,recipes,tensorboard,test]"
+		-e ".[demo,elastic,export,gpu,hub,recipes,tensorboard,test]"
 	touch $@
 
 # Made anew each time, since the newest versions change while pyproject.toml does not.
@@ -166,4 +163,4 @@ OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/
 	.venv-newest/bin/uv build --quiet --wheel --out-dir .venv-newest/wheel
 	.venv-newest/bin/python tests/helpers/each_extra.py .venv-newest/wheel/*.whl
 	.venv-newest/bin/uv pip install --python .venv-newest --compile-bytecode peft trl "moto[s3]" flask flask-cors \
-		-e ".[demo,elastic,export,fuzz,gpu,hf,hub,lightning,recipes,s3,tensorboard,test,wandb]"
+		-e ".[demo,export,fuzz,gpu,hf,hub,lightning,recipes,s3,tensorboard,test,wandb]"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def climb(values: Sequence[T], first: T, score: Callable[[T], float]) -> T:
+def climb[T](values: Sequence[T], first: T, score: Callable[[T], float]) -> T:
     """Returns a value that scores at least as high as both its neighbours, searching from `first`.
 
     Example:

@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test
         env:
           # On GitHub, Typer would color the help texts, which the tests read as plain text.
@@ -45,7 +45,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt ".[test]"
       - run: thinwire doctor --warm
       - run: python -m pytest tests/compatibility/golden tests/base/platforms

@@ -14,7 +14,7 @@ import os
 import shutil
 import subprocess
 import sys
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
@@ -150,7 +150,7 @@ def main() -> None:
     text = [
         f"# {MODEL} on Python's documentation, by Hugging Face's Trainer",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/finetune/run.py`, seeds 0 to "
+        f"{datetime.now(UTC):%Y-%m-%d}, `python recipes/finetune/run.py`, seeds 0 to "
         f"{c.seeds - 1}, mean +- standard deviation. {ran_on()}.",
         "",
         f"{N} workers, {STEPS} steps of a window of 128 tokens each, AdamW.\n\n"

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from statistics import mean, stdev
@@ -142,7 +142,7 @@ def page(runs: Comparison, small_only: bool) -> str:
         settings[name] = f"lr {best.lr:g}, {LEVERS[lever]} {getattr(best, lever):g}"
     parts = [
         "# A byte-level GPT from scratch: loss against bytes",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/compare.py"
+        f"{datetime.now(UTC):%Y-%m-%d}, `python recipes/gpt/compare.py"
         f"{' --small' * small_only}`. {ran_on()}.",
         f"The text is {texts()['test'].name}. All runs compute in float32, and all methods but "
         f"DDP take H = {H} local steps a round.\n\n"

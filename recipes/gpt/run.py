@@ -18,7 +18,7 @@ import os
 from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import dataclass, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from queue import Empty
 from statistics import mean, stdev
@@ -212,7 +212,7 @@ def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) ->
     text = [
         "# A byte-level GPT by the papers' methods, with H = 4 and 5",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, seeds 0 to {plan.seeds - 1}, mean +- "
+        f"{datetime.now(UTC):%Y-%m-%d}, `{command}`, seeds 0 to {plan.seeds - 1}, mean +- "
         f"standard deviation. {ran_on()}.",
         "",
         f"The text is {task.removeprefix('bytes of ')}. {c.tokens / 1e6:g} M tokens for every "

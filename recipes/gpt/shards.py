@@ -13,7 +13,7 @@ import multiprocessing
 import os
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from statistics import mean, stdev
 
@@ -61,7 +61,7 @@ def main() -> None:
     text = [
         "# Top-k per shard: a byte-level GPT with 1, 2 and 4 ranks per worker",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/shards.py`. {ran_on()}.",
+        f"{datetime.now(UTC):%Y-%m-%d}, `python recipes/gpt/shards.py`. {ran_on()}.",
         "",
         "The model, data and method of recipes/gpt/run.py, "
         f"{cell.method.name}, "

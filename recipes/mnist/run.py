@@ -17,7 +17,7 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from queue import Empty
 from typing import Any
@@ -216,7 +216,7 @@ def publish(c: argparse.Namespace) -> None:
     text = [
         "# MNIST softmax regression: the first paper's convex experiments",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/mnist/run.py --data DIR`, seeds "
+        f"{datetime.now(UTC):%Y-%m-%d}, `python recipes/mnist/run.py --data DIR`, seeds "
         f"{seeds.start} to {seeds.stop - 1}, mean +- standard deviation. {ran_on()}.",
         "",
         "d = 7850, N = 15, b = 8, iid shards, l2 term 1/n, one flat scope, step size c a / (a + "

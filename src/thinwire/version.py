@@ -11,7 +11,7 @@ The build runs this file alone, so it imports nothing of thinwire.
 from __future__ import annotations
 
 import subprocess
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 RELEASE = "0.3.0"
@@ -54,7 +54,7 @@ def _find(source: Path) -> str:
         name, _, tag = names.partition(" ")
         if tag == f"v{RELEASE}":
             return RELEASE
-        day = datetime.fromtimestamp(int(seconds), timezone.utc)
+        day = datetime.fromtimestamp(int(seconds), UTC)
         return f"{RELEASE}.dev{day:%Y%m%d}+g{name[:8]}"
     # The build has written the version down: beside an installed wheel, or at an sdist's root.
     for file in (*source.glob("thinwire-*.dist-info/METADATA"), *source.parent.glob("PKG-INFO")):

@@ -8,7 +8,7 @@ from thinwire.cli import main
 
 
 @pytest.mark.parametrize(
-    ("file", "words"), [("journal-0.twj", "protobuf>=6.31.1"), ("x", "snapshot")]
+    ("file", "words"), [("journal-0.twj", "protobuf>=7.35.1"), ("x", "snapshot")]
 )
 def test_without_protobuf_it_ends_in_one_line(tmp_path, monkeypatch, capsys, file, words) -> None:
     monkeypatch.setitem(sys.modules, "thinwire.hub.reader", None)

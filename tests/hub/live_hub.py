@@ -159,7 +159,7 @@ def certificates(folder: Path) -> dict[str, Path]:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import NameOID
 
-    now, files = datetime.datetime.now(datetime.timezone.utc), {}
+    now, files = datetime.datetime.now(datetime.UTC), {}
 
     def make(name: str, signer: tuple | None) -> tuple:
         key = ec.generate_private_key(ec.SECP256R1())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 from collections.abc import Sequence
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +53,7 @@ def log(
         loss: at step 1.
         settings: of the run.
     """
-    when = datetime(2026, 1, 1, tzinfo=timezone.utc) + timedelta(hours=at)
+    when = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=at)
     lines: list[dict[str, Any]] = [
         {"event": "start", "t": 0.0, "task": "sums", "method": "Q", "seed": seed, "parameters": 10,
          "settings": settings or {"workers": WORKERS}, "time": f"{when:%Y-%m-%dT%H:%M:%S%z}"}

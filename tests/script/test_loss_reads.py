@@ -116,8 +116,8 @@ def test_a_test_of_the_loss_sees_the_whole_step() -> None:
     loss = machine.loss()
     assert (torch.isnan(loss), loss.isnan(), torch.isfinite(loss)) == (True, True, False)
     assert machine.notes == 2
-    for compiled in (
-        torch.jit.script(has_nan),
-        torch.compile(has_nan, backend="aot_eager", fullgraph=True),
-    ):
+    functions = [torch.compile(has_nan, backend="aot_eager", fullgraph=True)]
+    if hasattr(torch.jit, "script"):
+        functions.append(torch.jit.script(has_nan))
+    for compiled in functions:
         assert compiled(torch.tensor(torch.nan, requires_grad=True))

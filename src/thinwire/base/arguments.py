@@ -8,15 +8,13 @@ from difflib import get_close_matches
 from functools import wraps
 from inspect import Parameter, isabstract, signature
 from types import FunctionType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def known_names(function: F) -> F:
+def known_names[F: Callable[..., Any]](function: F) -> F:
     """Decorates a function so that its error for an unknown argument lists the valid names.
 
     Example:
@@ -106,10 +104,7 @@ def _parameters(function: Callable[..., Any]) -> tuple[list[str], int]:
     return names, sum(p.kind in places for p in known)
 
 
-T = TypeVar("T")
-
-
-def one_of(owner: object, name: str, value: T, choices: tuple[T, ...]) -> None:
+def one_of[T](owner: object, name: str, value: T, choices: tuple[T, ...]) -> None:
     """Raises a ConfigError unless `value` is one of `choices`."""
     if value not in choices:
         listed = ", ".join(repr(c) for c in choices)

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import ctypes
 import os
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from thinwire.base.platforms import native
 from thinwire.errors import ConfigError
-
-T = TypeVar("T")
 
 _PARENTS: WeakSet[Any] = WeakSet()
 _used_by: set[int] = set()
 """Processes that used gRPC, this one and those it was forked from."""
 
 
-def left_to_parent(thing: T) -> T:
+def left_to_parent[T](thing: T) -> T:
     """Returns a channel or a call of gRPC that no forked child will ever end.
 
     A child shares its parent's sockets, and the set of them that gRPC's threads wait on. When such

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import compress, repeat
 from operator import is_
 from types import FunctionType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from thinwire.base.private_apis.python import variables_of
 from thinwire.base.private_apis.torch import is_known
 
-T = TypeVar("T")
 KEEPS_GRADIENTS = "keeps_gradients"
 """The name of an attribute that marks a DDP wrapper whose forward pass prepares no all-reduce."""
 MAX_REFERENCES = 5
@@ -58,7 +57,7 @@ def gradient_senders(params: Sequence[Tensor], across: Sequence[int]) -> list[Wr
     return [w for w in found if w.require_backward_grad_sync and not hasattr(w, KEEPS_GRADIENTS)]
 
 
-def reachable_from_stack(kind: type[T]) -> list[T]:
+def reachable_from_stack[T](kind: type[T]) -> list[T]:
     """Returns the objects of a class that the running functions' variables lead to in a few steps.
 
     Unlike `objects_of`, this also finds objects that the garbage collector does not track.
@@ -76,7 +75,7 @@ def reachable_from_stack(kind: type[T]) -> list[T]:
     return found
 
 
-def objects_of(kind: type[T], made_after: object) -> list[T]:
+def objects_of[T](kind: type[T], made_after: object) -> list[T]:
     """Returns all objects of a class that exist in the program, also after `gc.freeze()`.
 
     Args:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 from weakref import ref
 
 import numpy as np
@@ -23,7 +23,6 @@ from torch import Tensor
 from thinwire.base.streams import has_streams, in_own_thread, mark
 from thinwire.base.units import LINE
 
-T = TypeVar("T")
 CPU = torch.device("cpu")
 LARGEST = torch.finfo(torch.float32).max
 """The largest float32."""
@@ -225,7 +224,7 @@ def constant(tensor: Tensor, device: torch.device) -> Tensor:
     return made_of(tensor, (device, stream), lambda: to_device(tensor, device))
 
 
-def made_of(tensor: Tensor, what: object, make: Callable[[], T]) -> T:
+def made_of[T](tensor: Tensor, what: object, make: Callable[[], T]) -> T:
     """Returns `make()`, cached on a constant tensor under the key `what` and freed with the tensor.
 
     Example:

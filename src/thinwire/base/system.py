@@ -31,8 +31,7 @@ class Thread(Protocol):
 class System:
     """The real operating system."""
 
-    # Before Python 3.13, `time.monotonic` of Windows ticks every 16 ms, too slowly for steps.
-    monotonic = staticmethod(time.perf_counter)
+    monotonic = staticmethod(time.monotonic)
     """Returns the seconds of a monotonic clock that all processes of this machine share."""
 
     def time(self) -> float:

@@ -24,9 +24,7 @@ These keep the behavior with which a stored run began, so they need the classes 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def upgrade_sampler_seeds(seeds: int | list[int] | None, rng_count: int) -> list[int] | None:
@@ -69,7 +67,7 @@ def upgrade_hub_head(head: Mapping[str, Any]) -> dict[str, Any]:
     return {"reached": own_rounds, "statistics": {"layout": [], "counts": []}, **head}
 
 
-def upgrade_lightning_states(states: list[T], optimizer_count: int) -> list[T]:
+def upgrade_lightning_states[T](states: list[T], optimizer_count: int) -> list[T]:
     """Reads a rank's file beside a Lightning checkpoint that also has the states of earlier fits.
 
     Returns the states of the last fit, which come last.

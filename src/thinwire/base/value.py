@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields
 from inspect import Signature, signature
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar, Self
 
 from thinwire.base.arguments import check_names
 from thinwire.base.text import brief, one_line
 from thinwire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 LAZY_IMPORTS: list[Callable[[], object]] = []
 """Functions that import more settings; `Value.from_json` calls them for a name that it lacks.

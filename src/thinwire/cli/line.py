@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.base.network import address_towards, interfaces
 from thinwire.cli.interfaces import (
@@ -24,7 +24,6 @@ from thinwire.cli.interfaces import (
 from thinwire.cli.probes import Listener, Target, failure_to_reach, measured, packet_sizes, reason
 from thinwire.version import COMPATIBILITY, __version__, release_of
 
-T = TypeVar("T")
 AllGather = Callable[[str, Any], list[Any]]
 """`gather(name, own)` returns the values that all machines give under that name, in their order."""
 MOST_MEASURED = 8
@@ -127,7 +126,7 @@ def _introduced(name: str, at: Target, problem: str | None) -> Machine:
     )  # fmt: skip
 
 
-def _to_each(
+def _to_each[T](
     test: Callable[[Target], T], machines: Sequence[Machine], number: int
 ) -> list[T | None]:
     """Returns the result of a test of each other machine, and None in this one's place."""

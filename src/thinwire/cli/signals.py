@@ -50,11 +50,6 @@ def interruptible() -> Iterator[None]:
     sys.unraisablehook = raise_again
     try:
         yield
-    except RuntimeError as error:
-        # Python before 3.12 wraps an exception that is raised while a class is made.
-        if isinstance(error.__cause__, Interrupted):
-            raise error.__cause__ from None
-        raise
     finally:
         sys.unraisablehook = old_hook
         for number, handler in old_handlers.items():

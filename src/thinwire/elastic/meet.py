@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Generator, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from isal.isal_zlib import crc32
 
@@ -16,7 +16,6 @@ from thinwire.errors import FrameError, TransportError
 from thinwire.transport.ranks import base
 from thinwire.transport.ranks.base import CommStep, Recv, Send, sendrecv
 
-R = TypeVar("R")
 MEET_PART = 0xFFE0
 """The part number of the messages in which a quorum's workers report their progress."""
 DONE_PART = 0xFFE2
@@ -55,7 +54,7 @@ class QuorumRank:
 
 ElasticOp = base.CommOp | QuorumRequest
 ElasticResult = base.CommResult | QuorumRank
-ElasticCoroutine = Generator[ElasticOp, ElasticResult, R]
+type ElasticCoroutine[R] = Generator[ElasticOp, ElasticResult, R]
 
 
 def forget_frames(error: Exception) -> None:
@@ -63,7 +62,7 @@ def forget_frames(error: Exception) -> None:
     error.__traceback__ = error.__cause__ = error.__context__ = None
 
 
-def on_subgroup(
+def on_subgroup[R](
     coroutine: Generator[base.CommOp, base.CommResult, R], members: Sequence[int]
 ) -> ElasticCoroutine[R]:
     """Runs a coroutine among some workers of a quorum, renumbered from 0 in the quorum's order.

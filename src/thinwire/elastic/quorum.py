@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -43,7 +43,6 @@ from thinwire.transport.ranks.private import ENCRYPTED
 from thinwire.transport.ranks.run import LAST_WORDS, Observer, answered
 
 LOG = logging.getLogger("thinwire")
-R = TypeVar("R")
 PAUSE = 0.2
 """Seconds after which a worker that can do nothing alone asks again for a quorum."""
 PATIENCE = timedelta(minutes=10)
@@ -141,7 +140,7 @@ class Quorum(Elastic):
             self._manager.shutdown(wait=False)
         self._manager = self._group = self._store = None
 
-    def run_coroutine(self, coroutine: ElasticCoroutine[R], worker: Worker) -> R:
+    def run_coroutine[R](self, coroutine: ElasticCoroutine[R], worker: Worker) -> R:
         """Runs one of this worker's coroutines, and raises transport errors inside it.
 
         Raises:
@@ -154,7 +153,7 @@ class Quorum(Elastic):
             self.close()
             raise lost.error from None
 
-    def _run(self, coroutine: ElasticCoroutine[R], worker: Worker) -> R:
+    def _run[R](self, coroutine: ElasticCoroutine[R], worker: Worker) -> R:
         observer: Observer = worker.stats
         try:
             ask = next(coroutine)
@@ -198,7 +197,7 @@ class Quorum(Elastic):
         observer.answered(ask, answer, transport.rank)
         return answer
 
-    def _in_site(self, worker: Worker, call: Callable[[Transport], R]) -> R:
+    def _in_site[R](self, worker: Worker, call: Callable[[Transport], R]) -> R:
         """Calls this with the site's transport; if a rank of the site is lost, the site ends."""
         assert worker.members.inside is not None
         try:

@@ -31,7 +31,7 @@ def needs_grpc() -> Iterator[None]:
     except ImportError as error:
         raise ConfigError(
             f"a hub needs gRPC and protobuf ({error}): "
-            'pip install "grpcio>=1.76" "protobuf>=6.31.1" prometheus-client'
+            'pip install "grpcio>=1.86.1" "protobuf>=7.35.1" prometheus-client'
         ) from error
 
 

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import grpc
 
@@ -306,13 +305,12 @@ def read(file: Path) -> bytes:
 # Files that are renewed on the disk while a process goes on: certificates, keys, secrets.
 
 LOG = logging.getLogger("thinwire.hub")
-T = TypeVar("T")
 Stamp = tuple[tuple[int, int, int] | None, ...]
 PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 DAY = 86_400
 
 
-class Renewed(Generic[T]):
+class Renewed[T]:
     """The content of some files, which are read again whenever one of them has changed.
 
     While the new files are invalid, for example a certificate whose key is still missing, the

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from math import inf
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -365,7 +364,6 @@ def infinite(name: str, member: Member) -> Rejected:
 
 TOGETHER, TOGETHER_BYTES = 64, 1 << 24
 """The maximum updates and bytes that one loop applies. A rejected update starts a new loop."""
-T = TypeVar("T")
 
 
 @dataclass
@@ -588,7 +586,7 @@ class Core:
         """Returns the `Steps` for a member's next update, whose density depends on its round."""
         return self._steps[bisect_right(self._changes, member.sequence) - 1]
 
-    def _together(
+    def _together[T](
         self, ready: Sequence[tuple[T, Member, Updated]]
     ) -> Iterator[tuple[T, Member, Updated]]:
         """Applies updates with finite divisors, up to the first that has to be refused.

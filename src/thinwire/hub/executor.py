@@ -19,16 +19,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from thinwire.hub.core import TOGETHER, Core, UpdateRequest, UpdateResult
 from thinwire.hub.journal import Journal, Record
 from thinwire.hub.protocol import Rejected
 
-T = TypeVar("T")
 
-
-class ThreadExecutor(Generic[T]):
+class ThreadExecutor[T]:
     """Processes work items in batches on a thread, which starts with the first item.
 
     Args:
@@ -70,7 +68,7 @@ class ThreadExecutor(Generic[T]):
             item = self._waiting.get()
 
 
-class LoopExecutor(Generic[T]):
+class LoopExecutor[T]:
     """Processes work items in batches on the event loop. Only its thread may call `submit`.
 
     Args:
@@ -169,7 +167,7 @@ def _each(callbacks: Sequence[Callable[..., None]], broken: BaseException | None
         then(broken)
 
 
-Call = Callable[[], tuple[T, Sequence[Item]]]
+type Call[T] = Callable[[], tuple[T, Sequence[Item]]]
 """A function that returns an answer, and the records to journal before the answer is sent."""
 Ask = UpdateRequest | Call[Any]
 
@@ -196,7 +194,7 @@ class CoreExecutor:
         """Returns the result of an update; if it raises Rejected, nothing was changed."""
         return self._asked(request)
 
-    async def do(self, call: Call[T], changes: bool = True) -> T:
+    async def do[T](self, call: Call[T], changes: bool = True) -> T:
         """Runs a call after all earlier requests, and returns its answer.
 
         Args:

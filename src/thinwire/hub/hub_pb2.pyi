@@ -79,7 +79,7 @@ class Piece(_message.Message):
     last: bool
     base: int
     rounds: int
-    def __init__(self, data: _Optional[bytes] = ..., last: bool = ..., base: _Optional[int] = ..., rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, data: _Optional[bytes] = ..., last: _Optional[bool] = ..., base: _Optional[int] = ..., rounds: _Optional[int] = ...) -> None: ...
 
 class Beat(_message.Message):
     __slots__ = ()

@@ -5,7 +5,7 @@ import warnings
 
 from thinwire.hub import hub_pb2 as thinwire_dot_hub_dot_hub__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class HubStub(object):
+class HubStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -51,7 +51,7 @@ class HubStub(object):
                 _registered_method=True)
 
 
-class HubServicer(object):
+class HubServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Settings(self, request, context):
@@ -98,7 +98,7 @@ def add_HubServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Hub(object):
+class Hub:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -68,7 +68,7 @@ async def handshake(word: Awaitable[Any]) -> Hello:
     """
     try:
         first = await asyncio.wait_for(word, FIRST_WORD)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         first = grpc.aio.EOF
     if first is grpc.aio.EOF:
         raise Rejected(RejectCode.ORDER, "a worker's first message must be a hello, and none came")

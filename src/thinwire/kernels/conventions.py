@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache, wraps
 from itertools import pairwise
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -337,10 +337,11 @@ def check_marked(marked: MarkedVector, starts: Tensor) -> None:
 
 
 KINDS = ("l1", "l2", "max")
-By = TypeVar("By", int, torch.Tensor)
 
 
-def _once(check: Callable[[torch.Tensor, By], None]) -> Callable[[torch.Tensor, By], None]:
+def _once[By: (int, torch.Tensor)](
+    check: Callable[[torch.Tensor, By], None],
+) -> Callable[[torch.Tensor, By], None]:
     """Skips a check for tensors that have passed it and that torch has not changed since.
 
     A run splits its vectors in the same way in every round, and each round checks the boundaries a

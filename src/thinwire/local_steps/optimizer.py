@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
@@ -55,8 +55,6 @@ from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.work import WorkCoroutine, inline
 
 Closure = Callable[[], Any]
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 STATE_HOOKS = tuple(
     f"register_{what}_{when}_hook"
     for what in ("state_dict", "load_state_dict")
@@ -66,7 +64,7 @@ STATE_HOOKS = tuple(
 optimizer, which holds the state."""
 
 
-def uncompiled(method: F) -> F:
+def uncompiled[F: Callable[..., Any]](method: F) -> F:
     """Keeps `torch.compile` out of a method that a compiled training step calls.
 
     A round communicates with other ranks and runs kernels that the compiler cannot trace.
@@ -87,7 +85,7 @@ These versions are created together with the first optimizer.
 """
 
 
-def _noting_names(init: F) -> F:
+def _noting_names[F: Callable[..., Any]](init: F) -> F:
     """Records the keywords passed to `__init__`, to tell omitted arguments from default values."""
 
     @wraps(init)
@@ -98,7 +96,7 @@ def _noting_names(init: F) -> F:
     return cast(F, call)
 
 
-class _Setting(Generic[T]):
+class _Setting[T]:
     """A field of the worker's settings, which can be read and set on the optimizer."""
 
     def __set_name__(self, owner: type, name: str) -> None:

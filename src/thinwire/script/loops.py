@@ -18,7 +18,6 @@ import functools
 import inspect
 import linecache
 import operator
-import sys
 import textwrap
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
@@ -214,7 +213,7 @@ def _loops_in(file: str) -> list[tuple[Loop, bool]]:
         if isinstance(node, Loop):
             loops.append((node, False))
         elif isinstance(node, ast.GeneratorExp | ast.ListComp | ast.SetComp | ast.DictComp):
-            in_own_frame = isinstance(node, ast.GeneratorExp) or sys.version_info < (3, 12)
+            in_own_frame = isinstance(node, ast.GeneratorExp)
             for clause in node.generators:
                 loop = ast.For(clause.target, clause.iter, [], [])
                 loops.append((ast.copy_location(loop, node), in_own_frame))

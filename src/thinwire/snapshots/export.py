@@ -8,7 +8,6 @@ BatchNorm's, come from the last round; other buffers and frozen tensors come fro
 from __future__ import annotations
 
 import importlib.util
-import inspect
 import json
 import warnings
 from collections.abc import Mapping, Sequence
@@ -355,12 +354,8 @@ def _write_dcp(target: Path, model: Mapping[str, Tensor]) -> None:
     from torch.distributed.checkpoint import state_dict_saver
     from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
-    # In torch 2.4 only the older function can do without the other ranks.
-    save: Any = state_dict_saver.save
     with warnings.catch_warnings():
         # It warns that only one process writes, which is intended here.
         warnings.simplefilter("ignore", UserWarning)
-        if "no_dist" not in inspect.signature(save).parameters:
-            save = state_dict_saver.save_state_dict
-            warnings.simplefilter("ignore", FutureWarning)
-        save({"model": model}, storage_writer=FileSystemWriter(target), no_dist=True)
+        writer = FileSystemWriter(target)
+        state_dict_saver.save({"model": model}, storage_writer=writer, no_dist=True)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from thinwire.algorithm.exchange.consensus import Info, first_problem
 from thinwire.base.files import ReadAt
@@ -45,7 +45,6 @@ from thinwire.snapshots.regroup import Regrouping, read_state
 from thinwire.transport.ranks import CommCoroutine
 
 LOG = logging.getLogger("thinwire")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -325,7 +324,7 @@ def meet(
     raise (ConfigError if verdict["config"] else SnapshotError)(verdict["problem"]) from problem
 
 
-def all_or_raise(optimizer: LocalSGD, act: Callable[[], T]) -> CommCoroutine[T]:
+def all_or_raise[T](optimizer: LocalSGD, act: Callable[[], T]) -> CommCoroutine[T]:
     """Returns the result of `act`; if it fails on any rank, all ranks raise an error."""
     done: list[T] = []
 

@@ -26,7 +26,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
-from typing import TypeVar
 
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
@@ -56,7 +55,6 @@ from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.state.repair import Occasion, Repairs, Weights
 
-R = TypeVar("R")
 OFFLINE_AFTER = 120.0
 """Seconds without the listener or a deputy after which a machine continues alone.
 
@@ -458,7 +456,7 @@ class Manager:
             routes.owners, routes.load, gradients_on_link(machines), mild=True,
         )  # fmt: skip
 
-    def _run(self, coroutine: StoreCoroutine[R]) -> R | None:
+    def _run[R](self, coroutine: StoreCoroutine[R]) -> R | None:
         """Runs a coroutine, and returns its result; None if this machine has lost its group.
 
         The driver carries out the store requests that the coroutine yields.

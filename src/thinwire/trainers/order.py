@@ -17,7 +17,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import (
@@ -32,14 +32,13 @@ from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.group import Group, Share
 
-Loader = TypeVar("Loader")
 SWEEPS = 4
 """How often a worker with a name reads a stream; it keeps another part in each sweep."""
 LISTED = 1 << 24
 """The most batches whose indices are held in memory; longer samplers are read like streams."""
 
 
-def own_order(loader: Loader, group: object) -> Loader:
+def own_order[Loader](loader: Loader, group: object) -> Loader:
     """Makes a `DataLoader` yield its data in an order of this worker's own, and returns it.
 
     Args:

@@ -40,13 +40,13 @@ class Worker:
         self.optimizer.runner.use_clock(lambda: self.now)
         self.draws = torch.Generator().manual_seed(rank)
 
-    def local_step(self) -> Generator[Any, Any, None]:
+    def local_step(self) -> Generator[Any, Any]:
         for p in self.parts:
             p.grad = torch.randn(D // 2, generator=self.draws) + p.detach()
         self.now, self.per_round[-1] = self.now + self.step, self.per_round[-1] + 1
         yield from self.optimizer.steps()
 
-    def timed_round(self) -> Generator[Any, Any, None]:
+    def timed_round(self) -> Generator[Any, Any]:
         before = self.optimizer.worker.round
         while self.optimizer.worker.round == before:
             yield from self.local_step()
@@ -149,7 +149,7 @@ def test_as_if_finds_the_mean_of_the_workers_own_optima() -> None:
         for rank, w in enumerate(workers):
             w.optimizer.inner.param_groups[0].update(lr=0.01, momentum=0.0)
 
-            def pull(w: Worker = w, rank: int = rank) -> Generator[Any, Any, None]:
+            def pull(w: Worker = w, rank: int = rank) -> Generator[Any, Any]:
                 for p in w.parts:
                     p.grad = p.detach() - (rank + 1)
                 w.now += w.step

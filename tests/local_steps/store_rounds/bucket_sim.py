@@ -93,7 +93,7 @@ class Life:
         self.error: Exception | None = None
         self.talk = self.train(saved)
 
-    def train(self, saved: Any) -> Generator[Any, Any, None]:
+    def train(self, saved: Any) -> Generator[Any, Any]:
         yield from self.group.joining(self.optimizer.worker)
         if saved is not None:
             self.optimizer.load_state_dict(saved)

@@ -69,7 +69,7 @@ def test_several_ranks_see_parts_only_if_the_user_accepts_that(looking, option, 
     assert looking.distance(0, 1) < 0.02
 
 
-DETECTOR = '''
+DETECTOR = """
 import sys
 import torch
 from torch import nn
@@ -101,7 +101,7 @@ for batch in torch.utils.data.DataLoader(images, 16, collate_fn=collate):
     model(batch).sum().backward()
     optimizer.step()
 torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
-'''
+"""
 
 
 @pytest.mark.in_ci("labels")

@@ -102,6 +102,8 @@ def save_parquet(name: str) -> None:
 @pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
 @pytest.mark.parametrize("writer", ["jit", "trace", "export", "parquet", "hdf5", "thread"])
 def test_compiled_writers_and_new_threads_are_held_back(watch, writer, monkeypatch) -> None:
+    if writer in ("jit", "trace") and not hasattr(torch.jit, "script"):
+        pytest.skip("this torch has no TorchScript")
     if writer == "parquet":
         pytest.importorskip("pyarrow.parquet")
     monkeypatch.setitem(sys.modules, "h5py", SimpleNamespace(File=Hdf5File))

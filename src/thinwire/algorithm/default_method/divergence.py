@@ -80,7 +80,7 @@ class Trend:
             steps: the approximate number of local steps per round.
         """
         size, move = sample.rms(values), sample.rms(values - self.values)
-        has_many_elements = sample.sizes >= min(MIN_ELEMENTS, sample.sizes.max())
+        has_many_elements = sample.sizes >= min(MIN_ELEMENTS, int(sample.sizes.max()))
         base = np.maximum(
             2 * self.first,
             np.where(has_many_elements, MIN_GROWTH_SIZE, MIN_GROWTH_SIZE_SMALL_TENSOR),

@@ -98,7 +98,7 @@ class Boost:
             factor *= min(rises * math.exp(DOWN * min(0.0, c - BENT)), LONGEST * size)
         factor = max(1.0, min(factor, limit))
         earlier = self.earlier + np.float32(FOLLOWS) * (move - self.earlier)
-        return Boost(values, earlier, factor, self.moves + 1, 0, lr)
+        return Boost(values, earlier.astype(np.float32, copy=False), factor, self.moves + 1, 0, lr)
 
 
 def limit_for(step_ratio: float, step_size: float) -> float:

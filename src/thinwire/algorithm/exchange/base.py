@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor
@@ -29,7 +29,7 @@ from thinwire.base.value import Value
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine
 
-RoundCoroutine: TypeAlias = "CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]"
+type RoundCoroutine = CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]
 """A round as a coroutine that yields communication steps; see `Exchange.round` for its result."""
 
 SyncMode = Literal["synchronous", "scheduled", "asynchronous"]

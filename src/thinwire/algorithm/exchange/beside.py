@@ -5,7 +5,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from thinwire.algorithm.exchange.context import RoundContext
 from thinwire.algorithm.serialization.frame import WATCH_PART, Kind, seal, unseal
@@ -13,12 +12,11 @@ from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, NonFiniteError, TransportError
 from thinwire.transport.ranks.base import CommCoroutine, CommResult, CommStep, Recv, Send, sendrecv
 
-R = TypeVar("R")
 NOTE = 256
 """The maximum size in bytes of a frame that carries a note."""
 
 
-def note_beside(
+def note_beside[R](
     exchange: CommCoroutine[R], local_note: Sequence[int], ctx: RoundContext
 ) -> CommCoroutine[tuple[R, list[int]]]:
     """Runs an exchange, and returns its result and the element-wise maximum of all ranks' notes.
@@ -67,7 +65,7 @@ def _read_note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[
     return list(struct.unpack(f"<{length}q", body))
 
 
-def frames_beside(
+def frames_beside[R](
     exchange: CommCoroutine[R], sends: tuple[Send, ...], recvs: tuple[Recv, ...]
 ) -> CommCoroutine[tuple[R, list[Bytes]]]:
     """Runs an exchange with extra frames, and returns its result and the extra frames received.

@@ -22,7 +22,7 @@ from abc import ABC
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import ClassVar, Literal, TypeVar
+from typing import ClassVar, Literal
 
 from torch import Tensor
 
@@ -63,7 +63,6 @@ from thinwire.transport.ranks.base import (
     sendrecv,
 )
 
-R = TypeVar("R")
 ABORT_ROUNDS = 64
 """The maximum number of rounds for which a worker reports a failure to its neighbours."""
 
@@ -461,7 +460,7 @@ def agreed_step(u: Tensor, sent: Tensor, ctx: RoundContext) -> CommCoroutine[Exc
     return {} if math.isnan(mean) else {"gamma": host.float_(min(1.0, max(1e-6, SAFETY * mean)))}
 
 
-def abort_on_error(
+def abort_on_error[R](
     coroutine: CommCoroutine[R],
     ctx: RoundContext,
     topology: Topology,

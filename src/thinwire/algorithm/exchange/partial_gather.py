@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from thinwire.algorithm.compress.pending import Pending
 from thinwire.algorithm.compress.slices import plan_slices, slice_bytes
@@ -25,7 +25,6 @@ from thinwire.base.host import Bytes
 from thinwire.errors import NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
-R = TypeVar("R")
 ALL_OTHERS = -1
 """The destination rank of a frame that all other workers read."""
 Norms = list[tuple[int, int, float]]
@@ -46,7 +45,7 @@ class OwnRanks(Protocol):
         """Returns the context in which this rank compresses its part."""
         ...
 
-    def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
+    def together[R](self, act: Callable[[], R]) -> CommCoroutine[R]:
         """Calls `act` on each rank. If it fails on any rank, all ranks raise that error."""
         ...
 

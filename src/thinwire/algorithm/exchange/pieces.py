@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import islice
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -44,7 +43,6 @@ from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send
 
-R = TypeVar("R")
 AHEAD = 16
 """The number of upcoming receives that each step announces, so that a transport can start early."""
 FAR_AHEAD = 256
@@ -256,7 +254,7 @@ class PieceCoder:
         if self.error is not None:
             raise self.error
 
-    def _read(
+    def _read[R](
         self, frame: Bytes, piece: Piece, sender: int, decode: Callable[[Reader], R]
     ) -> R | None:
         ctx = piece.ctx

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import torch
 
@@ -34,7 +33,6 @@ from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
-R = TypeVar("R")
 Rule = Callable[[Sequence[Layers]], Layers]
 """Combines the layers that the ranks have sent, given in rank order, into one result."""
 DIRECT = 4
@@ -81,7 +79,7 @@ def _by_layer(layers_by_rank: Sequence[Layers]) -> dict[int, list[torch.Tensor]]
     }
 
 
-def agree_beside(
+def agree_beside[R](
     exchange: CommCoroutine[R],
     local_layers: Layers,
     sizes: Sequence[int],

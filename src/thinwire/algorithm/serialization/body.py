@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,8 +21,6 @@ from thinwire.base import host
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
-
-T = TypeVar("T")
 
 CLASSES = ("header", "index", "scale", "value")
 
@@ -205,7 +203,7 @@ def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
     return index, reader.floats(n, "values")
 
 
-def once(reader: Reader, arguments: object, read: Callable[[], T]) -> T:
+def once[T](reader: Reader, arguments: object, read: Callable[[], T]) -> T:
     """Returns `read()`. Inside `decoded_once`, the result is cached for the same bytes.
 
     Args:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -20,7 +19,6 @@ from thinwire.algorithm.serialization.frame import (
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 
-B = TypeVar("B", bytes, memoryview)
 Layers = dict[int, Tensor]
 """Each layer's concatenated statistics, as float32 on the host, by the layer's number."""
 
@@ -73,7 +71,7 @@ def unseal_layers(frame: Bytes, sizes: Sequence[int], run: int, round: int, rank
     return unpack_layers(Reader(body, f"statistics from rank {rank}, round {round}"), sizes)
 
 
-def split_statistics(data: B) -> tuple[B, B]:
+def split_statistics[B: (bytes, memoryview)](data: B) -> tuple[B, B]:
     """Returns the first frame in these bytes, and the frame of statistics behind it, if any.
 
     If they do not start with a whole frame, all of them are returned as the first; `unseal` then

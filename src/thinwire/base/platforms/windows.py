@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, NoReturn, TypeVar
+from typing import Any, BinaryIO, NoReturn
 
 import psutil
 import pywintypes
@@ -28,8 +28,6 @@ import win32pipe
 import winerror
 
 from thinwire.errors import ConfigError
-
-_T = TypeVar("_T")
 
 NAME = "Windows"
 NO_FOLLOW = 0  # Each user has a temporary folder, in which no other can put a link.
@@ -65,7 +63,7 @@ def _os_errors(path: Path | None = None) -> Iterator[None]:
         raise OSError(0, error.strerror, path and str(path), error.winerror) from None
 
 
-def _retried(call: Callable[[], _T]) -> _T:
+def _retried[T](call: Callable[[], T]) -> T:
     """Retries a call that Windows denies, as it does while another program has the file open."""
     deadline = time.monotonic() + _BUSY_TIMEOUT
     while True:

@@ -6,7 +6,6 @@ import atexit
 import dis
 import functools
 import inspect
-import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
@@ -29,22 +28,15 @@ def variables_of(frame: FrameType) -> list[Any]:
 
 def names_of(frame: FrameType) -> dict[str, Any]:
     """Returns the variables that a running function sees, by name."""
-    own = frame.f_locals
-    names = {**frame.f_globals, **own}
-    # Before Python 3.13 the frame keeps this copy, and so a batch or an output that the script has
-    # dropped. A debugger, or a script that has called `locals()`, still needs it.
-    is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_copy and sys.gettrace() is None and sys.getrefcount(own) <= 3:
-        own.clear()
-    return names
+    return {**frame.f_globals, **frame.f_locals}
 
 
 def is_copy_of_locals(holder: object, frame: FrameType) -> bool:
     """Returns whether `holder` is a function's `locals()`, whose changes the function ignores."""
     if not (frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(holder, dict)):
         return False
-    # From Python 3.13 on, `locals()` returns a new copy at each call.
-    return len(holder) > 0 and holder.keys() == frame.f_locals.keys()
+    # `locals()` returns a new copy at each call.
+    return len(holder) > 0 and holder.keys() == {*frame.f_locals}
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:

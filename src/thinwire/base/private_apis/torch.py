@@ -15,7 +15,7 @@ from multiprocessing import get_start_method
 from multiprocessing.process import BaseProcess
 from operator import attrgetter, is_, not_, setitem
 from types import FrameType, MethodType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import ref
 
 import torch
@@ -25,7 +25,6 @@ from torch.utils.data import DataLoader
 
 from thinwire.base.private_apis import Library, reads
 
-F = TypeVar("F", bound=Callable[..., Any])
 TORCH = Library("torch", "2.13.0")
 COMPILED = "_orig_mod"
 """The name under which `torch.compile` holds a module."""
@@ -163,23 +162,19 @@ def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
         getattr(first, method)(*others)
 
 
-_OF_DTENSOR = ("torch.distributed.tensor", "torch.distributed._tensor")
-"""The module with DTensor; before torch 2.5 it has the second of these names."""
+_DTENSOR = "torch.distributed.tensor"
 
 
 def module_of_dtensor() -> Any:
     """Returns torch's module with DTensor, or None if the program has not imported it."""
     # Importing it takes a second.
-    modules = map(sys.modules.get, _OF_DTENSOR)
-    return next((module for module in modules if hasattr(module, "DTensor")), None)
+    module = sys.modules.get(_DTENSOR)
+    return module if hasattr(module, "DTensor") else None
 
 
 def import_dtensor() -> Any:
     """Returns torch's module with DTensor, which it imports if the program has not."""
-    for module in map(import_module, _OF_DTENSOR):
-        if hasattr(module, "DTensor"):
-            return module
-    raise TORCH.error("torch.distributed.tensor.DTensor", "train a sharded model")
+    return import_module(_DTENSOR)
 
 
 def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence[Any]) -> Any:
@@ -512,7 +507,7 @@ def may_compile() -> bool:
     return COMPILER in sys.modules or not _exists(COMPILER)
 
 
-def never_compiled(function: F) -> F:
+def never_compiled[F: Callable[..., Any]](function: F) -> F:
     """Wraps a function so that `torch.compile` skips it and everything that it calls."""
     disable: Callable[[F], F] = torch.compiler.disable  # type: ignore[assignment, unused-ignore]
     if may_compile():
@@ -531,10 +526,10 @@ def never_compiled(function: F) -> F:
 
 
 def eagerly() -> AbstractContextManager[Any]:
-    """Returns a context in which compiled functions run as plain Python, from torch 2.6 on."""
-    can = COMPILER in sys.modules and hasattr(torch.compiler, "set_stance")
-    with suppress(RuntimeError):  # Inside a compiled function torch refuses.
-        return torch.compiler.set_stance("force_eager") if can else nullcontext()  # type: ignore[no-any-return, unused-ignore]
+    """Returns a context in which compiled functions run as plain Python."""
+    if COMPILER in sys.modules:
+        with suppress(RuntimeError):  # Inside a compiled function torch refuses.
+            return torch.compiler.set_stance("force_eager")  # type: ignore[no-any-return, unused-ignore]
     return nullcontext()
 
 

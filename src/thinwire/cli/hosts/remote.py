@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import filterfalse
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from thinwire.base.command import started_machines
 from thinwire.base.log import with_host_names
@@ -59,7 +59,6 @@ _PROBLEM = re.compile(
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
-Answer = TypeVar("Answer", LoggedIn, Greeting, Inventory, Ready, Echo, Gathered)
 
 
 class LoginRefused(ConfigError):
@@ -256,7 +255,9 @@ class RemoteHost:
             if self._ssh is not None and self._ssh.stdin is not None:
                 write_message(self._ssh.stdin, message, data)
 
-    def answer(self, kind: type[Answer]) -> Answer:
+    def answer[Answer: (LoggedIn, Greeting, Inventory, Ready, Echo, Gathered)](
+        self, kind: type[Answer]
+    ) -> Answer:
         """Returns the agent's next message, which must be of this kind."""
         assert self._ssh is not None
         assert self._ssh.stdout is not None

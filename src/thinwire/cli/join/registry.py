@@ -35,7 +35,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
@@ -53,7 +53,6 @@ from thinwire.cli.join.heartbeat import (
 from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
 from thinwire.errors import ConfigError
 
-R = TypeVar("R")
 HEARTBEAT_INTERVAL = 2.0
 """Seconds between two heartbeats of a machine."""
 IDLE_INTERVAL = 5.0
@@ -675,7 +674,7 @@ class Registry:
                 store.create(name, backup[name])
         return True
 
-    def call(self, call: Callable[[], R], timeout: float | None = None) -> R:
+    def call[R](self, call: Callable[[], R], timeout: float | None = None) -> R:
         """Runs a store call, retrying during outages; raises a ConfigError if it fails for good."""
         store = self.store
         timeout = CONNECT_TIMEOUT if timeout is None else timeout

@@ -14,6 +14,7 @@ import json
 import os
 import re
 import sys
+import tomllib
 import warnings
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,11 +28,6 @@ from typing import Any, NamedTuple
 from thinwire.base.text import one_line
 from thinwire.coordination.machine.inputs import local_modules, named_files, read_files
 from thinwire.coordination.machine.local_settings import is_local_setting, is_local_value
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 TEXT_SUFFIXES = (
     ".json", ".jsonl", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".py", ".txt",

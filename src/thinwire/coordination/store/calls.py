@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.base.host import Bytes
 from thinwire.errors import TransportError
 
-R = TypeVar("R")
 MIN_POLL = 0.02
 MAX_POLL = 5.0
 """The range of seconds between two polls of a worker that waits."""
@@ -91,10 +90,10 @@ class Pause:
 
 
 StoreOp = Create | Get | Names | Remove | Probe | Bind | FreeBytes | Pause
-StoreCoroutine = Generator[StoreOp, Any, R]
+type StoreCoroutine[R] = Generator[StoreOp, Any, R]
 
 
-def unless_stopped(coroutine: StoreCoroutine[R]) -> StoreCoroutine[R | None]:
+def unless_stopped[R](coroutine: StoreCoroutine[R]) -> StoreCoroutine[R | None]:
     """Returns the result of a coroutine; None if the machine stops before the coroutine ends."""
     try:
         return (yield from coroutine)

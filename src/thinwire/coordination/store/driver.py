@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
 from threading import Event, main_thread
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
@@ -40,7 +40,6 @@ from thinwire.coordination.store.calls import (
 from thinwire.errors import ConfigError, TransportError
 from thinwire.transport.listener.messages import Follow
 
-R = TypeVar("R")
 PARALLEL_CALLS = 8
 """The maximum number of objects that are read or removed at the same time."""
 MIN_BACKOFF = 0.5
@@ -169,7 +168,7 @@ class Driver:
         self._warned_of_outage_at: float | None = None
         self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 
-    def drive(self, coroutine: StoreCoroutine[R]) -> R:
+    def drive[R](self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the store calls that a coroutine yields, and returns its result.
 
         Raises:
@@ -302,7 +301,7 @@ class Driver:
                 raise
             return False
 
-    def _call_as_transfer(self, name: str, call: Callable[[], R]) -> R:
+    def _call_as_transfer[R](self, name: str, call: Callable[[], R]) -> R:
         if not name.startswith(MAY_BE_LARGE):
             return call()
         self.on_transfer(True)
@@ -358,7 +357,7 @@ class Driver:
             return False
         return True
 
-    def _retried(self, action: str, call: Callable[[], R]) -> R:
+    def _retried[R](self, action: str, call: Callable[[], R]) -> R:
         """Calls the store until it answers, refuses, or has failed for `timeout` seconds.
 
         A *refusal* is an error that waiting does not cure, such as a denied permission. `action`

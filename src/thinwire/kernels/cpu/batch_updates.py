@@ -134,7 +134,7 @@ def _renew(
     """Marks the candidates of each group that is left, and no other entries, if they are enough."""
     p = 0
     for g in range(left.size):
-        first, m, equal, complete = p, 0, 0, True
+        first, m, equal, complete = p, 0, np.int64(0), True
         while p < owner.size and owner[p] == g:
             complete = complete and found[p] >= 0
             m += found[p]
@@ -250,7 +250,7 @@ def _subtract(x: Array, index: Array, values: Array) -> None:
 def _subtract_marked(
     x: Array, index: Array, values: Array, starts: Array, limits: Array, marks: Array
 ) -> None:
-    n, low = values.size, np.int64(0)
+    n, low = np.int64(values.size), np.int64(0)
     g = group_of(starts, index[0])
     while low < n:
         while index[low] >= starts[g + 1]:

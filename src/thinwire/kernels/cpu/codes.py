@@ -338,7 +338,7 @@ def _encode(
     rest = M - shares
     scratch = np.empty(_BLOCK, np.uint16)
     step = x.size - 1
-    at = words.size
+    at = np.int64(words.size)
     for first in range((n - 1) // _BLOCK * _BLOCK, -1, -_BLOCK):
         block = scratch[: min(_BLOCK, n - first)]
         begin = first // 8 * width

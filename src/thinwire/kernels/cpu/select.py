@@ -327,7 +327,7 @@ def _bounds(
 @kernel
 def _drop_equal(bound: Number, k: Number, m: Number, index: Array, raw: Array) -> Number:
     """Keeps the first k of the candidates that equal the bound; returns how many are left."""
-    equal, left = 0, 0
+    equal, left = np.int64(0), np.int64(0)
     for j in range(m):
         same = np.uint32(raw[j] & _MAGNITUDE) == bound
         index[left], raw[left] = index[j], raw[j]

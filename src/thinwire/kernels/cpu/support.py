@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import pairwise
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numba
 import numpy as np
@@ -159,7 +159,6 @@ pending_reaching: Any = _pending_reaching
 carray: Any = numba.carray  # type: ignore[attr-defined]
 """Views the memory at a pointer as an array of a given length and dtype, inside a kernel."""
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 KERNELS: list[Any] = []
 """Every kernel of this package, compiled once and cached on disk. Other packages compile their own
@@ -167,7 +166,7 @@ kernels, which are not listed here."""
 _CACHES: list[KernelCache] = []
 
 
-def kernel(function: _F) -> _F:
+def kernel[F: Callable[..., Any]](function: F) -> F:
     """Makes a function a kernel: compiled on first call, cached on disk, run without the GIL."""
     if disabled():
         return function
@@ -178,7 +177,7 @@ def kernel(function: _F) -> _F:
     if function.__module__.startswith(f"{__package__}."):
         KERNELS.append(compiled)
         _CACHES.append(cache)
-    return cast(_F, compiled)
+    return cast(F, compiled)
 
 
 def on_disk() -> int:
@@ -214,14 +213,14 @@ def disabled() -> str:
     return cannot_compile()
 
 
-def inlined(function: _F) -> _F:
+def inlined[F: Callable[..., Any]](function: F) -> F:
     """Inlines a function wherever a kernel calls it, so that its loops have known lengths."""
-    return cast(_F, numba.njit(nogil=True, error_model="numpy", inline="always")(function))
+    return cast(F, numba.njit(nogil=True, error_model="numpy", inline="always")(function))
 
 
-def merged(function: _F) -> _F:
+def merged[F: Callable[..., Any]](function: F) -> F:
     """Like `inlined`, but LLVM inlines the function, which compiles faster if it is long."""
-    return cast(_F, numba.njit(nogil=True, error_model="numpy", forceinline=True)(function))
+    return cast(F, numba.njit(nogil=True, error_model="numpy", forceinline=True)(function))
 
 
 @inlined

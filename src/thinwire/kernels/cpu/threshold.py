@@ -164,7 +164,7 @@ def bin_of_largest(bits: Array, mask: Number, floor: Number, k: Number, histogra
         least, _, _ = threshold(sample, mask, floor, rank + spread, histogram)
     if rank - spread > 0:
         most, _, _ = threshold(sample, mask, floor, rank - spread, histogram)
-    band = np.empty(min(n, 4 * spread * (n // sample.size + 1)), np.uint32)
+    band = np.empty(min(n, int(4 * spread * (n // sample.size + 1))), np.uint32)
     above, between = _between(bits, mask, least, most, band)
     if above < k <= above + between:
         if least == most:

@@ -72,10 +72,10 @@ def _add(acc: Array, position: Number, row: Array, weight: Number) -> None:
     elif row[_FORM] == _INDEX:
         index, first = carray(pointer(row[_PLACES]), row[_COUNT], np.int64), row[_FIRST] + position
         while done < index.size:
-            j = np.uint64(index[np.uint64(done)] - first)
-            if j >= np.uint64(acc.size):
+            offset = np.uint64(index[np.uint64(done)] - first)
+            if offset >= np.uint64(acc.size):
                 break
-            acc[j] += values[np.uint64(done)] * weight
+            acc[offset] += values[np.uint64(done)] * weight
             done += 1
     else:
         whole = acc.size // _STEP * _STEP

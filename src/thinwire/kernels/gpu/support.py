@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import triton
@@ -22,9 +22,9 @@ from thinwire.kernels import conventions
 from thinwire.kernels.triton_errors import summary
 
 # Triton infers the types inside a kernel; as annotations it accepts only its own names.
-Number: TypeAlias = tl.tensor
-Pointer: TypeAlias = tl.pointer_type
-Aligned: TypeAlias = tl.pointer_type
+type Number = tl.tensor
+type Pointer = tl.pointer_type
+type Aligned = tl.pointer_type
 """A pointer from which a kernel loads 16 bytes at a time if its address allows that."""
 
 BLOCK: tl.constexpr = tl.constexpr(conventions.BLOCK)
@@ -34,10 +34,8 @@ TILE: tl.constexpr = tl.constexpr(1024)
 SPAN = 1 << 14
 """Entries that one program handles, unless the order of sums requires another number."""
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
-
-def kernel(function: _F) -> _F:
+def kernel[F: Callable[..., Any]](function: F) -> F:
     """Compiles a function for the device on its first call.
 
     A `Number` parameter is not specialised: otherwise each new key would compile the kernel again.
@@ -46,7 +44,7 @@ def kernel(function: _F) -> _F:
     """
     given = inspect.signature(function).parameters
     plain = [name for name, p in given.items() if p.annotation in ("Number", "Pointer")]
-    return cast(_F, triton.jit(function, do_not_specialize=plain))
+    return cast(F, triton.jit(function, do_not_specialize=plain))
 
 
 def interpreted() -> bool:

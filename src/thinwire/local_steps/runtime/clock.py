@@ -5,14 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.site import all_in_site
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine
-
-R = TypeVar("R")
 
 
 class RoundClock:
@@ -81,7 +79,7 @@ class Stopwatch:
         finally:
             self.seconds += self._now() - began
 
-    def between_requests(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+    def between_requests[R](self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
         """Runs and times a coroutine, excluding the time spent on its communication requests."""
         resume: Callable[[Any], Any] = coroutine.send
         answer: Any = None

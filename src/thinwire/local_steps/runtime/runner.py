@@ -16,7 +16,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TypeVar
 
 from thinwire.algorithm.outer import Evened
 from thinwire.algorithm.stats import RoundReport, Stats
@@ -34,7 +33,6 @@ from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.work import Await, Begin, WorkCoroutine, WorkThread, inline
 
-R = TypeVar("R")
 ENDLESS = 1 << 40
 """A script that plans at least this many steps, as with `range(sys.maxsize)`, has no known end."""
 
@@ -139,11 +137,11 @@ class RoundRunner:
 
     # Local steps, and the rounds that begin and end between them.
 
-    def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
+    def run_coroutine[R](self, coroutine: CommCoroutine[R]) -> R:
         """Runs a coroutine of this worker, after the rounds that have begun."""
         return self._run(coroutine)
 
-    def _run(self, coroutine: WorkCoroutine[R]) -> R:
+    def _run[R](self, coroutine: WorkCoroutine[R]) -> R:
         worker = self.worker
         try:
             return worker.members.run_coroutine(self._thread.beside(coroutine), worker.stats)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary, ref
 
 from torch import Tensor, nn
@@ -13,10 +13,8 @@ from thinwire.local_steps.runtime.agreed_copies import Copy, follow
 from thinwire.local_steps.runtime.agreed_loads import Loads
 from thinwire.local_steps.runtime.agreed_reads import Reads
 
-T = TypeVar("T")
 
-
-class HookOfOneModel(Generic[T]):
+class HookOfOneModel[T]:
     """A hook of one module; it does nothing in a copy of the module or after unpickling.
 
     In a copy it is replaced by a callable that accepts any arguments, and does not need thinwire.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from isal.isal_zlib import crc32
 from torch import Tensor
@@ -28,8 +27,6 @@ from thinwire.local_steps.worker.whole import cells_in_site
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.run import run_coroutine
-
-R = TypeVar("R")
 
 
 def coefficients_of(worker: Worker, round: int) -> list[Coefficients] | None:
@@ -82,7 +79,7 @@ def _team(worker: Worker, divided: bool) -> Team:
     return Team(site.size, site.rank, partial(_take_from, worker, engine))
 
 
-def _in_site(worker: Worker, coroutine: CommCoroutine[R]) -> R:
+def _in_site[R](worker: Worker, coroutine: CommCoroutine[R]) -> R:
     inside = worker.members.inside
     assert inside is not None
     return run_coroutine(coroutine, inside, worker.stats, inside)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.algorithm.serialization.body import decoded_once
 from thinwire.algorithm.stats import Stats
@@ -11,8 +11,6 @@ from thinwire.errors import ConfigError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.network import Network
-
-R = TypeVar("R")
 
 
 class LockStep:
@@ -74,7 +72,7 @@ class LockStep:
             talks = [worker.resumer.compare_coroutine() for worker in self.workers]
             Network(talks, [Stats() for _ in talks], self._shards).run()
 
-    def run(self, talks: Sequence[CommCoroutine[R]]) -> list[R]:
+    def run[R](self, talks: Sequence[CommCoroutine[R]]) -> list[R]:
         """Runs one coroutine of each worker, in rank order, and returns what they return."""
         with decoded_once():
             return Network(talks, self._observers, self._shards).run()

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from thinwire.algorithm.exchange import Exchange
 from thinwire.algorithm.exchange.traffic import Sizes, TrafficContext
@@ -33,7 +33,6 @@ from thinwire.local_steps.simulate.virtual_time import (
 from thinwire.transport.ranks.base import CommCoroutine, CommOp, CommResult, CommStep
 from thinwire.transport.ranks.work import Await, Begin, Work
 
-R = TypeVar("R")
 MOST_FRAMES = 5_000_000
 """The maximum number of frames in one round; each takes about 100 bytes of memory."""
 AllDid = Callable[[int], None]
@@ -389,7 +388,7 @@ def trains_beside(worker: LocalSGD, rank: int, compute: Compute) -> Program[None
         coroutine.close()
 
 
-def _coded(
+def _coded[R](
     coroutine: CommCoroutine[R], rank: int, compute: Compute
 ) -> Generator[CommOp | Busy, CommResult, R]:
     """Runs a coroutine, adding the time to compress its message and decode received frames."""

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field
 from statistics import NormalDist
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -43,7 +43,6 @@ _NORMAL = NormalDist()
 FACTOR, STRAGGLE, AWAY, AWAY_FOR = range(4)
 """The indices of the random numbers that are drawn per worker and per step."""
 
-R = TypeVar("R")
 
 COMPUTE, TALK, SEND = "compute", "talk", "send"
 GOES_ON, ARRIVES, BESIDE = range(3)
@@ -171,11 +170,11 @@ class Busy:
     seconds: float
 
 
-Program = Generator[WorkOp | Busy, CommResult | None, R]
+type Program[R] = Generator[WorkOp | Busy, CommResult | None, R]
 """A generator that yields one worker's computation and communication for a whole simulation."""
 
 
-class VirtualTime(Network[R]):
+class VirtualTime[R](Network[R]):
     """Runs the programs of all workers in one process, in virtual time.
 
     The same programs over the same links give the same times, since all random numbers are keyed.

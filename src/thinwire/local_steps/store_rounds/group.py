@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.base.command import key_of_run
 from thinwire.coordination.store.calls import StoreCoroutine
@@ -17,8 +17,6 @@ from thinwire.local_steps.store_rounds.protocol import BucketProtocol
 from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.listener import open_place
-
-R = TypeVar("R")
 
 
 class Bucket(BucketProtocol):
@@ -83,7 +81,7 @@ class Bucket(BucketProtocol):
     def __repr__(self) -> str:
         return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
 
-    def drive(self, coroutine: StoreCoroutine[R]) -> R:
+    def drive[R](self, coroutine: StoreCoroutine[R]) -> R:
         """Executes the store calls that a coroutine requests, and returns its result."""
         return self._driver.drive(coroutine)
 

@@ -14,15 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 from weakref import ref
 
 from thinwire.algorithm.exchange.consensus import Info
 from thinwire.local_steps.worker.site import all_in_site, first_error
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine
-
-R = TypeVar("R")
 
 
 class RemoteCalls:
@@ -48,7 +46,7 @@ class RemoteCalls:
         assert worker is not None
         return worker
 
-    def run(self, coroutine: CommCoroutine[R]) -> R:
+    def run[R](self, coroutine: CommCoroutine[R]) -> R:
         """Runs a coroutine of this rank's worker."""
         return self.worker.run_coroutine(coroutine)
 

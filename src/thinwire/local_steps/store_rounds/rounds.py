@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import median_low
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from thinwire.algorithm.exchange import Auto
 from thinwire.algorithm.exchange.partial_gather import ALL_OTHERS
@@ -81,7 +81,6 @@ from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import Alone, CommCoroutine
 from thinwire.transport.ranks.base import CommStep, Recv, Send
 
-R = TypeVar("R")
 DEFAULT_STORE_TIMEOUT = 3600.0
 """The default number of seconds to wait for an unavailable store."""
 
@@ -128,7 +127,7 @@ class StoreRounds(Group):
     # Methods that each protocol implements.
 
     @abstractmethod
-    def drive(self, coroutine: StoreCoroutine[R]) -> R:
+    def drive[R](self, coroutine: StoreCoroutine[R]) -> R:
         """Executes the store calls of one of this worker's coroutines, and returns its result."""
 
     @abstractmethod
@@ -312,7 +311,7 @@ class StoreRounds(Group):
         sent = self._on_first_rank(lambda: self._has_sent(worker, state.round, saved[GROUP]))
         return resumed(worker, state, sent, self.name)
 
-    def _on_first_rank(
+    def _on_first_rank[R](
         self, coroutine: Callable[[], StoreCoroutine[R]], round: Round | None = None
     ) -> R:
         """Runs a coroutine on the first rank; all ranks get its result and the protocol state."""

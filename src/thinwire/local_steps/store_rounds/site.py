@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -37,7 +37,6 @@ from thinwire.local_steps.worker.site import all_in_site
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send, at_site, sendrecv
 
-R = TypeVar("R")
 BeforeCommit = Callable[[PendingRound], PendingRound]
 """A hook that amends a round's result before it is committed."""
 
@@ -109,7 +108,7 @@ class WholeWorker:
         """Returns the context in which this rank compresses its shard."""
         return replace(ctx, H=self.H, spans=self.sharding.spans(self.worker.site.rank))
 
-    def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
+    def together[R](self, act: Callable[[], R]) -> CommCoroutine[R]:
         """Calls `act` on each rank; if it fails on one rank, all ranks raise its error."""
         return self.worker.on_each(act)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 from thinwire.local_steps.worker.membership import Membership, Seat
 
-Ranks: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Paced | Private | Transport | None"
+type Ranks = dist.ProcessGroup | DeviceMesh | Seat | Paced | Private | Transport | None
 """The types that `group=` accepts for ranks that all take part in every round."""
-SiteGroup: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Site | None"
+type SiteGroup = dist.ProcessGroup | DeviceMesh | Seat | Site | None
 
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[str, dist.ProcessGroup]] = WeakKeyDictionary()
 """Caches the groups that `group_of_ranks` has created, by default process group and name."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -27,7 +27,6 @@ from thinwire.errors import FrameError
 from thinwire.local_steps.worker.site import Named, Site, all_in_site, local
 from thinwire.transport.ranks.base import CommCoroutine, Recv, Send
 
-R = TypeVar("R")
 DRIFT = "drift"
 """The key of the drift correction's entry in a worker's state."""
 
@@ -242,7 +241,7 @@ class Drift:
         return [self._site.piece(p) for p in self._params]
 
 
-def drift_beside(
+def drift_beside[R](
     exchange: CommCoroutine[R], own: bytes, ctx: RoundContext
 ) -> CommCoroutine[tuple[R, list[Bytes]]]:
     """Runs an exchange; returns its result, and each worker's `Drift.frame` in rank order."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from thinwire.algorithm.stats import Stats
 from thinwire.errors import ConfigError
@@ -17,7 +17,6 @@ from thinwire.local_steps.worker.site import Site
 from thinwire.transport.ranks import CommCoroutine, Transport
 from thinwire.transport.ranks.run import run_coroutine
 
-R = TypeVar("R")
 ON_SEAT = "a worker on a Seat is stepped by its LockStep, not by itself"
 
 
@@ -148,7 +147,7 @@ class Membership:
         """Whether this worker sits on a `Seat`, so that a `LockStep` runs its rounds."""
         return self.transport is None
 
-    def run_coroutine(self, coroutine: CommCoroutine[R], stats: Stats) -> R:
+    def run_coroutine[R](self, coroutine: CommCoroutine[R], stats: Stats) -> R:
         """Runs a coroutine of this worker over its transports, and returns its result.
 
         Raises:

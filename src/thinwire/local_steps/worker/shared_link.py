@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.algorithm.exchange.consensus import decide, strict
 from thinwire.algorithm.serialization.frame import WATCH_PART, Address
@@ -17,8 +17,6 @@ from thinwire.base.busiest import SharedLink
 from thinwire.local_steps.worker.membership import Membership
 from thinwire.local_steps.worker.site import all_in_site
 from thinwire.transport.ranks.base import CommCoroutine, CommStep
-
-R = TypeVar("R")
 
 
 def link_of(members: Membership, replica: float) -> SharedLink:
@@ -80,7 +78,7 @@ def added(infos: Sequence[dict[str, Any]]) -> list[int]:
     return [sum(each) for each in zip(*(info["crossed"] for info in infos), strict=True)]
 
 
-def _among(ranks: Sequence[int], coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+def _among[R](ranks: Sequence[int], coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
     """Runs a coroutine among a subset of the group's ranks, renumbered from 0."""
     answer: Any = None
     while True:

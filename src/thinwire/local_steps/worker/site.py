@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from threading import current_thread, main_thread
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
@@ -333,10 +333,7 @@ class Site:
         return tuple(sorted(place + shift for place in at for shift in shifts))
 
 
-R = TypeVar("R")
-
-
-def fail_together(coroutine: CommCoroutine[R], site: Site, at: Address) -> CommCoroutine[R]:
+def fail_together[R](coroutine: CommCoroutine[R], site: Site, at: Address) -> CommCoroutine[R]:
     """Runs a coroutine with other sites; if it fails on one rank of this site, it fails on all.
 
     So no rank of a site applies a result that another rank could not. The counterparts in the other

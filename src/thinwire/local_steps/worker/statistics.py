@@ -13,7 +13,7 @@ model's own statistics alone, since adding later steps to a mean could make a va
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -35,7 +35,6 @@ from thinwire.local_steps.worker.site import Named, Site, fail_together
 from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.base import at_site
 
-R = TypeVar("R")
 STATISTICS = "statistics"
 """The key in a worker's state that holds the statistics of the last round, by name."""
 FIRST = {"running_mean": 0.0, "running_var": 1.0, "num_batches_tracked": 0.0}
@@ -65,7 +64,7 @@ class Layer:
         """
         buffers = own_buffers(self.module)
         for leaf, held in self._held.items():
-            now = buffers[leaf] if leaf in buffers else None  # noqa: SIM401 - TorchScript has no get
+            now = buffers[leaf] if leaf in buffers else None
             if now is not held and now is not None and _is_plain(now) and now.shape == held.shape:
                 self._held[leaf] = now
         return list(self._held.values())
@@ -292,7 +291,7 @@ class Statistics(SharedBuffers):
         """Returns the result of a round in which workers have sent these layers, in rank order."""
         return self.with_layers(self._rule(each))
 
-    def beside(
+    def beside[R](
         self, exchange: CommCoroutine[R], values: Tensor | None, ctx: RoundContext
     ) -> CommCoroutine[tuple[R, Tensor]]:
         """Runs an exchange, and shares the statistics with it; returns its result and the values.

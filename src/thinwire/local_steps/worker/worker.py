@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -71,8 +71,6 @@ from thinwire.local_steps.worker.writes import (
     quantized_sums,
 )
 from thinwire.transport.ranks import CommCoroutine, DistributedTransport
-
-R = TypeVar("R")
 
 
 class Worker:
@@ -266,7 +264,7 @@ class Worker:
         """Returns the exchange's automatic choices for a round of N workers, with reasons."""
         return self.settings.exchange.notes_for(self.settings.compressor, N)
 
-    def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
+    def run_coroutine[R](self, coroutine: CommCoroutine[R]) -> R:
         """Runs a coroutine over this worker's transports; see `Membership.run_coroutine`."""
         return self.members.run_coroutine(coroutine, self.stats)
 
@@ -274,11 +272,11 @@ class Worker:
         """Interrupts the blocking calls of a round that runs in another thread."""
         self.members.abort()
 
-    def fail_together(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+    def fail_together[R](self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
         """Runs a coroutine with other sites; a failure on one rank of this site raises on all."""
         return fail_together(coroutine, self.site, self.at_site)
 
-    def on_each(self, act: Callable[[], R]) -> CommCoroutine[R]:
+    def on_each[R](self, act: Callable[[], R]) -> CommCoroutine[R]:
         """Calls `act` on each rank of this site; if it fails on one, all ranks raise its error."""
 
         def alone() -> CommCoroutine[R]:
@@ -563,7 +561,7 @@ class Worker:
         """Whether this worker has detected non-IID data, and must tell the others."""
         return self.monitor.comparison.found
 
-    def with_correction(
+    def with_correction[R](
         self, closure: Callable[..., R] | None, scale: Tensor | None = None
     ) -> Callable[..., R] | None:
         """Corrects the gradients before an inner step, or returns a closure that does.

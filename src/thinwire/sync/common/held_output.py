@@ -20,7 +20,6 @@ import builtins
 import inspect
 import io
 import os
-import pathlib
 import shutil
 import sys
 import tempfile
@@ -78,8 +77,6 @@ METRIC_SINKS = (
 """The module, the class if there is one, and the name of each function that records metrics."""
 OWN_WRITERS = ("thinwire", "numba", "triton", "tempfile", "importlib", "multiprocessing")
 """The packages whose files are never a script's output."""
-PATHLIB_ACCESSORS = [each for name, each in vars(pathlib).items() if name == "_normal_accessor"]
-"""In Python 3.10, `pathlib` has its own references to the functions of `os`."""
 Call = Callable[..., Any]
 
 
@@ -176,7 +173,7 @@ class HeldOutput:
     # Whole files.
 
     def _patch_files(self) -> None:
-        for owner in (builtins, io, *PATHLIB_ACCESSORS):
+        for owner in (builtins, io):
             self._patch(owner, "open", self._open)
         for name in ("link", "symlink"):
             self._patch(os, name, partial(self._write, 1, "dst"))
@@ -184,11 +181,10 @@ class HeldOutput:
             self._patch(tempfile, name, self._make_temporary)
         self._patch(os, "remove", self._remove)
         self._patch(shutil, "rmtree", self._remove)
-        for owner in (os, *PATHLIB_ACCESSORS):
-            self._patch(owner, "rename", self._rename)
-            self._patch(owner, "replace", self._rename)
-            self._patch(owner, "unlink", self._remove)
-            self._patch(owner, "mkdir", self._make_folder)
+        self._patch(os, "rename", self._rename)
+        self._patch(os, "replace", self._rename)
+        self._patch(os, "unlink", self._remove)
+        self._patch(os, "mkdir", self._make_folder)
 
     def _is_protected(self, path: Path | None) -> bool:
         """Returns whether a path has existed before, and so may hold a true checkpoint."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -35,7 +35,6 @@ from thinwire.sync.connect.loops import Item, Loops
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session
 
-T = TypeVar("T")
 EVALUATES = (
     "run.batches() is for training, and this loop computes no gradient. Evaluate with run.map(), "
     "or loop over the loader itself"
@@ -48,11 +47,11 @@ OPEN_ACCUMULATION = (
 
 
 @never_compiled
-def _next(items: Iterator[T]) -> T:
+def _next[T](items: Iterator[T]) -> T:
     return next(items)
 
 
-def never_traced(items: Iterator[T]) -> Iterator[T]:
+def never_traced[T](items: Iterator[T]) -> Iterator[T]:
     """Yields the items of a generator, whose code `torch.compile` skips.
 
     `never_compiled` covers only the call that creates a generator, and not its later resumptions.
@@ -65,7 +64,7 @@ def never_traced(items: Iterator[T]) -> Iterator[T]:
         yield item
 
 
-class LoopIterator(Generic[T]):
+class LoopIterator[T]:
     """An iterator with a length, for a progress bar.
 
     Args:
@@ -77,7 +76,7 @@ class LoopIterator(Generic[T]):
 
     def __init__(
         self,
-        items: Generator[T, None, None],
+        items: Generator[T],
         length: Callable[[], int],
         iterations: Iterations | None = None,
     ) -> None:
@@ -234,7 +233,7 @@ class Iterations:
 
     # Loops.
 
-    def loop(self, items: Iterator[Item], may_omit_reduce: bool) -> Generator[Any, None, None]:
+    def loop(self, items: Iterator[Item], may_omit_reduce: bool) -> Generator[Any]:
         """Yields the value of each item, for one iteration.
 
         Args:
@@ -294,7 +293,7 @@ class Iterations:
             self.is_interrupted = False
         self._interrupts.deliver()
 
-    def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
+    def epochs(self, start: int, stop: int) -> Generator[int]:
         """Yields the number of each epoch that the run has not completed."""
         epochs = self._loops.epochs(start, stop)
         try:

@@ -150,7 +150,7 @@ class Loops:
             for _ in range(min(self._replica.loop_position.index, MAX_REPLAYS)):
                 yield Item(first_batch, is_replay=True)
 
-    def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
+    def epochs(self, start: int, stop: int) -> Generator[int]:
         """Yields the number of each epoch that the run has not completed."""
         self._epochs_calls += 1
         call = self._epochs_calls

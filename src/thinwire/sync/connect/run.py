@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakSet, ref
 
 from isal.isal_zlib import crc32
@@ -48,8 +48,6 @@ from thinwire.sync.connect.session import Session
 from thinwire.sync.connect.sidecar import Ending, Request, Sidecar
 from thinwire.sync.gradients.widths import checked_width
 
-T = TypeVar("T")
-R = TypeVar("R")
 MAX_MACHINES = 16
 _OPEN_RUNS: WeakSet[Run] = WeakSet()
 
@@ -229,7 +227,7 @@ class Run:
         return LoopIterator(self._iterations.epochs(numbers.start, numbers.stop), numbers.__len__)
 
     @never_compiled
-    def batches(self, loader: Iterable[T], dim: Dim | None = None) -> LoopIterator[T]:
+    def batches[T](self, loader: Iterable[T], dim: Dim | None = None) -> LoopIterator[T]:
         """Yields this machine's share of each batch. It replaces `steps` and `split`.
 
         A batch is a step if the loop calls `all_reduce` in it. Without that call, its gradient
@@ -265,7 +263,7 @@ class Run:
         return self._session.share_of(self._sample_cut(samples), is_in_iteration)
 
     @never_compiled
-    def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
+    def split[T](self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Yields this machine's share of a step's micro-batches, which is at least one.
 
         If another machine fails before it has finished its share, the loop also yields that work.
@@ -276,7 +274,7 @@ class Run:
         """
         return never_traced(self._split(micro_batches))
 
-    def _split(self, micro_batches: Iterable[T]) -> Iterator[T]:
+    def _split[T](self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Implements `split`. A step may be split again after an `all_reduce`, as in a GAN."""
         step = self._iterations.current_for("run.split()")
         if step.share is not None and not (step.share.adds_up and step.reduced):
@@ -382,7 +380,7 @@ class Run:
         return values
 
     @never_compiled
-    def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    def map[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Returns `[function(item) for item in items]`, of which each machine computes a share.
 
         All machines get all results, in order. If a machine is gone, the others compute its items.
@@ -433,9 +431,7 @@ class Run:
         if self._is_closed:
             raise ConfigError("this run is closed: call connect() again")
 
-    def _shares_of_batches(
-        self, loader: Iterable[T], layout: BatchLayout
-    ) -> Generator[T, None, None]:
+    def _shares_of_batches[T](self, loader: Iterable[T], layout: BatchLayout) -> Generator[T]:
         for batch in self._iterations.loop(self._loops.batches(loader), may_omit_reduce=True):
             step = self._iterations.current_for("run.batches()")
             fields = layout.find_fields(batch)

@@ -253,6 +253,7 @@ class GradientHookState:
                 sent.factor = sent.factor * local.size()
             first = dist.get_global_rank(local, 0)
             work = dist.reduce(sent.buffer, first, group=local, async_op=True)
+            assert work is not None
             if self._takes_turns:
                 work.wait()
             yield

@@ -117,7 +117,7 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
     if wrapped and not own_site and broadcasts(trainer.accelerator.ddp_handler):
         found.append(
             "the trainer has sent rank 0's whole model to all ranks. To send only what differs, "
-            "pass ThinwireCallback to Trainer(callbacks=[...]), and use torch 2.6 or newer"
+            "pass ThinwireCallback to Trainer(callbacks=[...])"
         )
     if type(trainer.callback_handler.train_dataloader).__name__ == "DataLoaderDispatcher":
         found.append(

@@ -40,7 +40,7 @@ def loading_grpc() -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(
-            f'a listener and its clients need gRPC ({error}): pip install "grpcio>=1.76"'
+            f'a listener and its clients need gRPC ({error}): pip install "grpcio>=1.86.1"'
         ) from error
 
 

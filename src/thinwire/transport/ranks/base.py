@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from torch import Tensor
 
 from thinwire.base.host import Bytes
-
-R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -108,7 +106,7 @@ CommOp = GroupOp | SiteOp
 CommResult = list[Bytes] | Tensor
 """The answers that a round gets back: the frames of a `CommStep`, or an `AllReduceOp`'s sum."""
 
-CommCoroutine = Generator[CommOp, CommResult, R]
+type CommCoroutine[R] = Generator[CommOp, CommResult, R]
 """Code that communicates: it yields requests, receives their answers, and returns an R."""
 
 
@@ -121,7 +119,7 @@ def sendrecv(
     return frames
 
 
-def at_site(coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+def at_site[R](coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
     """Runs a coroutine among the ranks of this site; it need not know that there are others."""
     try:
         op = next(coroutine)

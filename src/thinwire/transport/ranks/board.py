@@ -13,13 +13,12 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
 from thinwire.errors import ALL, RoundTimeout
 
-R = TypeVar("R")
 Store: Any = getattr(dist, "Store", object)  # Not every build of torch has it.
 PAUSES = (0.002, 0.1)
 """Seconds between two reads of a board: the initial pause, and the maximum."""
@@ -57,7 +56,7 @@ class Board:
         self.entries.update(dict(map(json.loads, lines)))
         return self.entries
 
-    def until(self, found: Callable[[dict[str, Any]], R | None], seconds: float) -> R | None:
+    def until[R](self, found: Callable[[dict[str, Any]], R | None], seconds: float) -> R | None:
         """Reads the board until `found` returns something for its entries, or the time is over."""
         end, pause = time.monotonic() + seconds, PAUSES[0]
         while True:
@@ -123,7 +122,7 @@ class Impatient:
         return request
 
 
-def in_thread(call: Callable[..., R], *arguments: Any) -> Future[R]:
+def in_thread[R](call: Callable[..., R], *arguments: Any) -> Future[R]:
     """Runs a call in a daemon thread; an executor's threads would keep the program from exiting."""
     future: Future[R] = Future()
 

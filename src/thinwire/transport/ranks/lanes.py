@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,7 +25,6 @@ from thinwire.errors import ALL, PeerLost, RoundTimeout, TransportError
 from thinwire.transport.ranks.board import Board, BoardStore, in_thread
 from thinwire.transport.ranks.lines import LINES, Peers
 
-R = TypeVar("R")
 STREAMS = 8
 """A rank's total number of connections on a high-latency link, unless it has more peers."""
 ENDING, MEASURING = 1, 2
@@ -121,7 +120,7 @@ def connect(
     return lanes
 
 
-def or_peer_lost(rank: int, call: Callable[..., R], *arguments: Any) -> R:
+def or_peer_lost[R](rank: int, call: Callable[..., R], *arguments: Any) -> R:
     """Runs a backend call and returns its result; a failure raises an error that names `rank`."""
     try:
         return call(*arguments)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -25,11 +25,8 @@ from thinwire.transport.ranks.base import (
 )
 from thinwire.transport.ranks.run import Observer
 
-R = TypeVar("R")
-Way = TypeVar("Way", bound=Hashable)
 
-
-class Mail(dict[Way, list[R]]):
+class Mail[Way: Hashable, R](dict[Way, list[R]]):
     """Queues of the frames sent but not yet received, one per way, a (sender, receiver) pair.
 
     A way without frames has no entry: a thousand ranks have a million ways.
@@ -61,7 +58,7 @@ class Mail(dict[Way, list[R]]):
                 yield way
 
 
-class Network(Generic[R]):
+class Network[R]:
     """Runs the coroutines of all ranks, each as far as its frames allow.
 
     Methods name a rank by `who`, its index in `coroutines`.

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -154,7 +154,6 @@ def shown(data: Bytes) -> Tensor:
     return torch.from_numpy(np.asarray(_Shown(data)))
 
 
-R = TypeVar("R")
 MESSAGE = Cutting(first=1 << 18, each=1 << 18, unread=4)
 """Gloo aborts the process that receives more than it asked for, and does not report when it got
 less. A rank that is in another round, or sends another kind of frame, may exceed `max_bytes`. So a
@@ -509,7 +508,7 @@ class DistributedTransport:
         self.waited[rank] = self.waited.get(rank, 0.0) + time.monotonic() - began
         self.awaited = self._progress.wait = None
 
-    def _tried(self, rank: int, call: Callable[..., R], *arguments: Any) -> R:
+    def _tried[R](self, rank: int, call: Callable[..., R], *arguments: Any) -> R:
         try:
             return or_peer_lost(rank, call, *arguments)
         except TransportError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from thinwire.errors import ConfigError, FrameError, NonFiniteError, TransportError
 from thinwire.transport.ranks.base import (
@@ -15,7 +15,6 @@ from thinwire.transport.ranks.base import (
     Transport,
 )
 
-R = TypeVar("R")
 LAST_WORDS = 60.0
 """Seconds for the others to receive this rank's error; a rank that has failed does not receive."""
 
@@ -32,7 +31,7 @@ class Observer(Protocol):
         ...
 
 
-def run_coroutine(
+def run_coroutine[R](
     coroutine: CommCoroutine[R],
     transport: Transport,
     observer: Observer,

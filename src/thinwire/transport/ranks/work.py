@@ -15,21 +15,20 @@ from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from thinwire.base import host
 from thinwire.base.streams import Context
 from thinwire.base.system import REAL, System, Thread
 from thinwire.transport.ranks.base import CommCoroutine, CommOp
 
-R = TypeVar("R")
 LAST_WORDS = 60.0
 """Seconds that a program which ends without an error waits for the round in flight."""
 GLANCE = 0.1
 
 
 @dataclass(eq=False)
-class Work(Generic[R]):
+class Work[R]:
     """Communication that was started, named like the `Work` of `torch.distributed`.
 
     Args:
@@ -117,10 +116,10 @@ class Await:
 
 WorkOp = CommOp | Begin | Await
 """The requests that a coroutine may yield if it starts work beside the local steps."""
-WorkCoroutine = Generator[WorkOp, Any, R]
+type WorkCoroutine[R] = Generator[WorkOp, Any, R]
 
 
-def inline(coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
+def inline[R](coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
     """Runs each piece of work where it begins, for callers that cannot run any beside."""
     answer: Any = None
     try:
@@ -167,7 +166,7 @@ class WorkThread:
         self._left: deque[tuple[Work[Any], Context]] = deque()
         self._thread: Thread | None = None
 
-    def beside(self, coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
+    def beside[R](self, coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
         """Runs a coroutine here, and the work that it begins in the thread."""
         answer: Any = None
         try:

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.backoff import doubling
@@ -116,7 +116,6 @@ from thinwire.local_steps.store_rounds.rounds import OpenedRun, StoreRounds
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.local_steps.worker.writes import Change
 
-R = TypeVar("R")
 WAIT_WITHOUT_SHARE = 1800.0
 """Seconds for which a machine without a share waits for the machines that are training."""
 UNMEASURED_ROUNDS = 3
@@ -211,7 +210,7 @@ class JoinProtocol(StoreRounds):
     def __repr__(self) -> str:
         return f"JoinProtocol({self._config.place!r}, machine={self.rank}, machines={self.N})"
 
-    def drive(self, coroutine: StoreCoroutine[R]) -> R:
+    def drive[R](self, coroutine: StoreCoroutine[R]) -> R:
         return self.driver.drive(coroutine)
 
     # The start.

@@ -199,8 +199,7 @@ class DataChecks:
                     "machines-differ",
                     "hashes",
                     "machines %d and %d hash strings differently, so classes that are numbered by "
-                    "a set differ. Sort such sets; or give both the same PYTHONHASHSEED, or none, "
-                    "and do not mix Python 3.10 with a later one",
+                    "a set differ. Sort such sets; or give both the same PYTHONHASHSEED, or none",
                     machine, rank,
                 )  # fmt: skip
             if own.data.position and other.data.position:
