@@ -17,7 +17,6 @@ USES = {
     "thinwire.transport.listener.listener, thinwire.transport.listener.store, "
     "cryptography.hazmat.primitives.ciphers.aead",
     "demo": "import sklearn.datasets, matplotlib.pyplot, thinwire.cli.demos.demo.train",
-    "elastic": "import thinwire.elastic, torchft.manager, torchft.coordination",
     "export": "import safetensors.torch",
     "gpu": "import thinwire.kernels.gpu",
     "hf": "from transformers import Trainer; import accelerate, thinwire.huggingface",
@@ -30,7 +29,8 @@ USES = {
     "wandb": "import wandb",
 }
 """For each extra, a program that needs it; "" is no extra."""
-FOR_DEVELOPERS = {"dev", "fuzz", "test"}
+NOT_TRIED = {"dev", "fuzz", "test", "elastic"}
+"""The developers' extras, and the one that needs an older Python, which `make oldest` tests."""
 
 
 def extras(wheel: Path) -> set[str]:
@@ -40,7 +40,7 @@ def extras(wheel: Path) -> set[str]:
 
 
 def main(wheel: Path) -> int:
-    if unknown := extras(wheel) - FOR_DEVELOPERS - USES.keys():
+    if unknown := extras(wheel) - NOT_TRIED - USES.keys():
         sys.exit(f"add a program to USES in {__file__} for the extras {sorted(unknown)}")
     uv, failed = Path(sys.executable).with_name("uv"), []
     with tempfile.TemporaryDirectory(dir=sys.prefix) as folder:

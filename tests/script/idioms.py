@@ -392,6 +392,8 @@ def equal_batches():
 
 @idiom
 def scripted():
+    if not hasattr(torch.jit, "script"):
+        return {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         model = DDP(torch.jit.script(net(norm=False)))

@@ -21,6 +21,9 @@ from tests.script.ddp_runs import two_machines, two_ranks
 pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
 JOINED = {"joined": 1, "joined DDP": 2}
+SCRIPTED = pytest.param(
+    "scripted", marks=pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="no TorchScript")
+)
 
 
 def in_ways(*ways: str) -> pytest.MarkDecorator:
@@ -119,7 +122,7 @@ def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
     "idiom",
     [
         "static_graph", "two_optimizers", "two_wrappers_and_a_table", "frozen_during_the_step",
-        "a_second_stage", "lookahead", "scripted", "uneven_inputs",
+        "a_second_stage", "lookahead", SCRIPTED, "uneven_inputs",
         "a_penalty_before_the_forward_pass", "sparse_gradients", "two_wrappers_with_a_tied_weight",
         "a_bare_tensor_is_stepped_first",
     ],
@@ -190,7 +193,7 @@ def test_one_rank_alone_scores_what_it_saves_and_changes_nothing(ran, way: str, 
 
 @also_late
 @pytest.mark.parametrize(
-    "idiom", ["two_optimizers", "scripted", "weights_are_clipped_after_each_step"]
+    "idiom", ["two_optimizers", SCRIPTED, "weights_are_clipped_after_each_step"]
 )
 def test_other_models_score_what_they_save_too(ran, way: str, idiom: str) -> None:
     first, second = ran(way, idiom)

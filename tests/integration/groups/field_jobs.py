@@ -256,4 +256,5 @@ def exports(me):
         if step == 12:  # Only inside the loop does a copy hold local steps.
             torch.save(copy.deepcopy(model.module), io.BytesIO())
     plain.load_state_dict(model.module.state_dict())
-    return torch.equal(torch.jit.trace(model.module.eval(), x)(x), plain(x))
+    exported = torch.export.export(model.module.eval(), (x,))
+    return torch.equal(exported.module()(x), plain(x))

@@ -19,13 +19,14 @@ home=$(realpath "$1")
 uv=$2
 rm -rf "$home/python" "$home/prefix"
 
+# conda-forge has no Python 3.15 for Windows yet.
 micromamba create --quiet --yes --root-prefix "$home/mamba" --prefix "$home/python" \
-  --platform win-64 --channel conda-forge python=3.15
+  --platform win-64 --channel conda-forge python=3.14
 # On Linux it also makes `lib`, which Windows cannot tell from `Lib`.
 rm -rf "$home/python/lib" "$home/python/bin" "$home/mamba"
 
 # pip would follow the markers of the system that it runs on, and ask for NCCL.
-"$uv" pip install --quiet --python-platform windows --python-version 3.15 --only-binary :all: \
+"$uv" pip install --quiet --python-platform windows --python-version 3.14 --only-binary :all: \
   --target "$home/python/Lib/site-packages" --constraints constraints.txt \
   --requirements pyproject.toml --extra export --extra hf --extra report --extra test \
   peft scikit-learn
