@@ -34,7 +34,8 @@ LOADERS = {
     "in order": "DataLoader(data, BATCH)",
     "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
     "global seed": "DataLoader(data, BATCH, shuffle=True)",
-    "workers": "DataLoader(data, BATCH, shuffle=True, generator=order, num_workers=1)",
+    "workers": "DataLoader(data, BATCH, shuffle=True, generator=order, num_workers=1, "
+    "multiprocessing_context='fork')",
     "batch sampler": "DataLoader(data, batch_sampler=Groups())",
     "stream": "DataLoader(Stream(), BATCH)",
 }

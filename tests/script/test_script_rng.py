@@ -25,7 +25,8 @@ for fold in range(2):
     train, test = random_split(torch.randn(60, 4), [48, 12])
     model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 4))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    loader = DataLoader(train, int(sys.argv[1 + fold]), shuffle=True, num_workers=fold)
+    workers = {"num_workers": 1, "multiprocessing_context": "fork"} if fold else {}
+    loader = DataLoader(train, int(sys.argv[1 + fold]), shuffle=True, **workers)
     for epoch in range(3):
         model.train()
         for x in loader:

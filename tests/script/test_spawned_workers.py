@@ -52,7 +52,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.in_ci("rows-forkserver-split")  # The default on Linux from Python 3.14 on.
 @pytest.mark.parametrize(
     ("kind", "method", "batch"),
     [("stream", "spawn", "split"), ("rows", "spawn", "keep"), ("rows", "forkserver", "split")],

@@ -8,9 +8,7 @@ register it below. Commands and their options are public; the Python names are p
 
 from __future__ import annotations
 
-import atexit
 import functools
-import gc
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -133,8 +131,6 @@ def run_app(app: typer.Typer, name: str, arguments: Sequence[str] | None) -> Non
             sys.exit(command.main(args, prog_name=name, standalone_mode=False))
     except Interrupted as signalled:
         _print_error("; ".join(signalled.notes))
-        # With torch loaded, Python's last garbage collections would take most of a second.
-        atexit.register(gc.freeze)
         sys.exit(signalled.code)
     except ThinwireError as error:
         _print_error(str(error))

@@ -59,6 +59,11 @@ CORRECTED = (
 )
 """The archive expects the loss of the earlier 2-bit scale, 0.433. That scale shrank the gradient,
 so SGD fell behind. The loss is compared with `LOSS_OF_16_BITS` instead."""
+ROW_HAS_A_SIGNATURE = (
+    "new and required: argument thinwire.algorithm.topology.Row(args) place 0, required"
+)
+"""`Row` is `dict[int, float]`. A newer Python than the archive's gives that the signature
+`(*args, **kwargs)`, whose `*args` the archive takes for a required argument."""
 LOSS_OF_16_BITS = 0.3944
 LOSS_OF_EARLIER_SCALE = 0.4328736
 
@@ -68,7 +73,7 @@ LOSS_OF_EARLIER_SCALE = 0.4328736
 def test_every_sample_in_the_archive_of_releases_opens() -> None:
     command = [forked.python(), "-c", FORKING, forked.python(), CHECK]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
-    corrected = done.stdout.splitlines().count(CORRECTED)
+    corrected = sum(line in (CORRECTED, ROW_HAS_A_SIGNATURE) for line in done.stdout.splitlines())
     has_no_other_break = done.stdout.splitlines()[-1:] == [f"{corrected} breaks"]
     assert done.returncode == 0 or (corrected and has_no_other_break), done.stdout + done.stderr
 

@@ -28,7 +28,9 @@ def test_a_fork_prints_and_ends_as_a_new_python_does(end: str, tmp_path) -> None
             [python, "-u", "-c", PROGRAM + end, "a b"], input="line", cwd=tmp_path, text=True,
             env=os.environ | {"WORD": "word"}, capture_output=True, timeout=60, check=False,
         )  # fmt: skip
-        return done.returncode, done.stdout, done.stderr.splitlines()[-1:]
+        # Triton reports its objects as leaks if they are frozen, as the server's are.
+        errors = done.stderr.partition("nanobind: leaked")[0]
+        return done.returncode, done.stdout, errors.splitlines()[-1:]
 
     assert ended(forked.python()) == ended(sys.executable)
 
