@@ -74,7 +74,7 @@ def thread_on_the_card_of_another_rank() -> None:
 
 
 def ranks_on_one_card() -> None:
-    dist.init_process_group("nccl")
+    dist.init_process_group("nccl", device_id=torch.device("cuda:0"))
     dist.all_reduce(torch.ones(1, device="cuda:0"))
 
 

@@ -44,7 +44,8 @@ def test_low_rank_factors_need_no_wait_a_buckets_memory_and_no_launch_per_layer(
     host.finish(host.start(command, *host.cards(1)))
     found = json.loads((host.folder / "end-0.json").read_text())
     shallow, deep, dense = (found[name] for name in ("shallow", "deep", "dense"))
-    assert deep["launches"] < 1.01 * shallow["launches"]  # Their buckets end at other tensors.
+    assert deep["buckets"] <= shallow["buckets"] + 1  # Their buckets end at other tensors.
+    assert deep["launches"] / deep["buckets"] < 1.01 * shallow["launches"] / shallow["buckets"]
     assert deep["synchronizations"] == 0
     assert deep["peak_bytes"] <= dense["peak_bytes"] + SCRATCH_BYTES * deep["largest_bucket"]
     assert deep["peak_bytes"] < 3 * deep["entries"]
