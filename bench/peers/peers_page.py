@@ -34,7 +34,8 @@ thinwire orthogonalizes its updates, much as Muon does, so a fair comparison als
 methods with Muon."""
 METHOD = """\
 - **Loss** is in bits per byte of held-out text: the mean of three seeds, with their range. One
-  machine computes the same gradients as DDP, so its row shows DDP's losses.
+  machine computes the same gradients as DDP, so its row shows DDP's losses. The text differs
+  between versions of Python, so compare losses only within a page.
 - **Seconds** are measured from the first step until the model is read. They are the mean of three
   runs for thinwire, and from one run for the other methods.
 - **MB** is the traffic of a network interface in its busier direction.
@@ -43,7 +44,7 @@ METHOD = """\
 - **The other methods are tuned** on the first seed: DDP's and DiLoCo's learning rate, and DiLoCo's
   outer learning rate and momentum. H (the steps between exchanges) and PowerSGD's rank were not
   tuned, and PowerSGD uses DDP's learning rate.
-  A smaller H lowers DiLoCo's loss: with Muon and H = 8 it is 2.747, for twice the bytes.
+  A smaller H lowers DiLoCo's loss, for more bytes.
 - **None of the other methods sends its initial model.** DDP and DiLoCo use a single bucket of
   tensors, and send float32.
 - **Streaming DiLoCo** has two fragments. Each overlaps two steps, and is mixed half and half with
