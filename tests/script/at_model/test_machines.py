@@ -10,7 +10,7 @@ from tests.cli.test_run_join import kill_group, line_with
 from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
 
 pytestmark = pytest.mark.network
-AT_MODEL = r"split the \d+ rows of each call of the model, since line \d+ of \S*train.py"
+AT_MODEL = r"split the \d+ rows of each call of the model\. .* since line \d+ of \S*train.py"
 
 
 @pytest.fixture

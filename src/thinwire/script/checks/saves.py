@@ -239,7 +239,8 @@ class SaveCheck:
             self._global_step = self._models[-1].global_step
         saved = self.record([LAST_FILE, *labels], checksums, count_sketch(samples))
         is_global = not checksums or any(checksums == model for model, _ in self._global_models)
-        if not is_global and current_thread() is main_thread():
+        is_catching_up = saved.written_at < saved.joined_at  # Such a file is not kept.
+        if not (is_global or is_catching_up) and current_thread() is main_thread():
             self._check_early(labels[-1] if labels else LAST_FILE, saved)
 
     def _check_early(self, label: str, saved: Saved) -> None:

@@ -17,8 +17,8 @@ from thinwire.sync.common.held_output import PREFIX, SUFFIX, HeldOutput
 
 BEGINS = (
     "the run is at a later step, so this script passes through the earlier ones without training. "
-    f"Meanwhile its printed lines begin with {PREFIX.strip()}, its logs go to files that end in "
-    f"{SUFFIX}, and its checkpoints are not kept"
+    f"Meanwhile its printed lines begin with {PREFIX.strip()} and say nothing about the model, its "
+    f"logs go to files that end in {SUFFIX}, and its checkpoints are not kept"
 )
 
 

@@ -20,6 +20,10 @@ NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
     "Start a new run with %s, which gives each machine its own batches"
 )
+AT_MODEL = (
+    "the machines split the %d rows of each call of the model. The rest of the script gets whole "
+    "batches, as on one machine, since %s"
+)
 SEES_PARTS = (
     "%s, but gets only this machine's part of each step. So what it counts or keeps differs from "
     "one machine's"
@@ -43,8 +47,7 @@ class SplitLog:
         """Logs that the model's calls are divided, and why."""
         if cut not in self._logged_cuts:
             self._logged_cuts.add(cut)
-            text = "the machines split the %d rows of each call of the model, since %s"
-            routine(text, cut.items, reason)
+            routine(AT_MODEL, cut.items, reason)
 
     def unsplit_calls(self, reason: str) -> None:
         """Logs why the model's calls are not divided."""

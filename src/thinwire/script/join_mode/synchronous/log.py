@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from thinwire.base.log import routine
+from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.script.join_mode.split.choice import SplitChoice
@@ -53,7 +53,7 @@ class StepWarnings:
         elif not has_batch_norm:
             return
         self._logged_batch_norm = has_batch_norm
-        routine("%s", differences_to_one_machine(has_batch_norm))
+        LOG.info("%s", differences_to_one_machine(has_batch_norm))
 
     def _count_whole_steps(self, frames: Frames) -> None:
         """Counts consecutive steps that no machine has split, and warns if there are too many."""
