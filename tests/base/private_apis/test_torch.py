@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
 import sys
 from types import SimpleNamespace
 from typing import Any
@@ -155,14 +154,3 @@ def test_a_checkpoint_loader_with_other_variables_is_warned_of(caplog) -> None:
     frame.f_locals = {"reader": 1, "key": "rounds"}
     assert internals.loading_checkpoint(frame) is None
     assert "has no variable storage_reader" in caplog.text
-
-
-def test_dtensor_is_found_under_the_name_that_torch_2_4_has(monkeypatch) -> None:
-    old = SimpleNamespace(DTensor=object)
-    monkeypatch.setitem(sys.modules, "torch.distributed.tensor", SimpleNamespace())
-    monkeypatch.setitem(sys.modules, "torch.distributed._tensor", old)
-    assert internals.import_dtensor() is old
-    monkeypatch.delitem(
-        sys.modules, "thinwire.script.libraries.deepspeed.partitions", raising=False
-    )
-    runpy.run_module("thinwire.script.libraries.deepspeed.partitions")

@@ -60,6 +60,7 @@ class CompiledWriter(NamedTuple):
 COMPILED_WRITERS = (
     CompiledWriter("torch", "", "save", 1, "f"),
     CompiledWriter("torch.jit._script", "RecursiveScriptModule", "save", 1, "f"),
+    CompiledWriter("torch.jit._script", "ScriptModule", "save", 1, "f"),
     CompiledWriter("torch.export", "", "save", 1, "f"),
     CompiledWriter("safetensors.torch", "", "serialize_file", 1, "filename"),
     CompiledWriter("safetensors.numpy", "", "serialize_file", 1, "filename"),
