@@ -12,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -53,8 +53,15 @@ def port(tmp_path: Path) -> Iterator[int]:
 
 @pytest.fixture
 def call(port: int):
-    with grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
-        yield channel.stream_stream(f"/{messages.SERVICE}/{messages.METHOD}")
+    """Makes each call on a new connection, since the listener allows only two on each."""
+    options = ("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)
+    with ExitStack() as channels:
+
+        def call(*args, **kwargs):
+            channel = channels.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}", options))
+            return channel.stream_stream(f"/{messages.SERVICE}/{messages.METHOD}")(*args, **kwargs)
+
+        yield call
 
 
 def dial(port: int) -> socket.socket:
