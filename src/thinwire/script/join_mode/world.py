@@ -186,7 +186,13 @@ class JoinedWorld(World):
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
         self.optimizer_registry.trainer_resumes(step)
-        loaded = [optimizer for optimizer in self.optimizer_registry.new if optimizer in WAS_LOADED]
+        # FSDP2 and ZeRO replace the parameters, and leave the step count out of every checkpoint.
+        loaded = [
+            optimizer
+            for optimizer in self.optimizer_registry.new
+            if optimizer in WAS_LOADED
+            and all(type(p) is nn.Parameter for p in params_of(optimizer))
+        ]
         has_step_count = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
         has_shards = self._data.division.sharding_enabled and not self._data.division.splits_steps
         if step and loaded and not has_step_count and has_shards and is_first_rank():
