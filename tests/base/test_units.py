@@ -141,3 +141,8 @@ def test_luck_is_the_keys_and_has_the_rates_asked_for():
     assert sum(t > 0 for t in trips) / 4000 == pytest.approx(1 - 0.99**70, abs=0.03)
     assert 0.0015 < sum(d.late % 0.02 for d in draws) / 4000 < 0.0025
     assert Link(1e8).luck(100, Key(0)) == type(draws[0])()
+
+
+def test_every_size_and_count_with_one_decimal_is_read_exactly() -> None:
+    for tenths in range(1, 10_000):
+        assert units.size(f"{tenths / 10} MB") == units.count(f"{tenths / 10}M") == tenths * 100_000

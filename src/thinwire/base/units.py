@@ -262,9 +262,10 @@ def _with_unit(value: float, names: tuple[str, ...], step: float) -> str:
 
 
 def _whole(value: float, least: int, wrong: str) -> int:
-    if not least <= value < 1e15 or value != round(value):
+    # In floating point, 8.2 * 1e6 is not a whole number.
+    if not least <= value < 1e15 or not math.isclose(value, round(value), rel_tol=1e-15):
         raise ConfigError(wrong)
-    return int(value)
+    return round(value)
 
 
 def _number(text: str) -> float:
