@@ -148,7 +148,7 @@ def test_complex_weights_train_and_buffers_that_are_assigned_are_shared(run, way
     assert all(first["saved"][17:49])
 
 
-def test_a_trace_is_the_saved_model_a_copy_is_named_and_zero_gradients_are_not(run) -> None:
+def test_an_export_is_the_saved_model_a_copy_is_named_and_zero_gradients_are_not(run) -> None:
     assert run.values(jobs.exports) == [True, True]
     assert "a copy of the model is saved that was made after 5 local steps" in run.logs[0]
     assert "same batches" not in run.logs[0]

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from thinwire.base.private_apis import Library
 
-DEEPSPEED = Library("deepspeed", "0.20.3")
+DEEPSPEED = Library("deepspeed", "0.20.4")
 MAKE_OPTIMIZER, MODEL_STEP = "_configure_optimizer", "_take_model_step"
 GATHER_STATE = "_zero3_consolidated_16bit_state_dict"
 STAGE_3, UNFUSED = "DeepSpeedZeroOptimizer_Stage3", "FP16_UnfusedOptimizer"

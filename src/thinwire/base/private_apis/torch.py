@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 
 from thinwire.base.private_apis import Library, reads
 
-TORCH = Library("torch", "2.13.0")
+TORCH = Library("torch", "2.16.0")
 COMPILED = "_orig_mod"
 """The name under which `torch.compile` holds a module."""
 WRAPPERS = (f"{COMPILED}.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
@@ -162,19 +162,11 @@ def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
         getattr(first, method)(*others)
 
 
-_DTENSOR = "torch.distributed.tensor"
-
-
 def module_of_dtensor() -> Any:
     """Returns torch's module with DTensor, or None if the program has not imported it."""
     # Importing it takes a second.
-    module = sys.modules.get(_DTENSOR)
+    module = sys.modules.get("torch.distributed.tensor")
     return module if hasattr(module, "DTensor") else None
-
-
-def import_dtensor() -> Any:
-    """Returns torch's module with DTensor, which it imports if the program has not."""
-    return import_module(_DTENSOR)
 
 
 def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence[Any]) -> Any:

@@ -64,7 +64,7 @@ class Layer:
         """
         buffers = own_buffers(self.module)
         for leaf, held in self._held.items():
-            now = buffers[leaf] if leaf in buffers else None
+            now = buffers[leaf] if leaf in buffers else None  # TorchScript has no get().
             if now is not held and now is not None and _is_plain(now) and now.shape == held.shape:
                 self._held[leaf] = now
         return list(self._held.values())

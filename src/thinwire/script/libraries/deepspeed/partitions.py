@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from thinwire.base.private_apis import deepspeed
-from thinwire.base.private_apis.torch import import_dtensor
 from thinwire.local_steps.worker.site import local
 from thinwire.local_steps.worker.whole import Mirror
 
@@ -58,7 +57,8 @@ class RowShard:
         shard = shard.view((local_numel // max(row_size, 1), *shape[1:]) if shape else ())
         if shape and ranks > 1:
             full = torch.empty(shape, device="meta")
-            dtensor = import_dtensor()
+            import torch.distributed.tensor as dtensor  # The import takes a second.
+
             shard = dtensor.DTensor.from_local(
                 shard, mesh, [dtensor.Shard(0)], shape=full.shape, stride=full.stride()
             )
