@@ -92,6 +92,18 @@ def test_one_open_port_is_enough_and_else_the_listener_relays(stack, may_listen)
     assert (pair.relayed.on_link()[0] > MAX_RECORD) == (not any(may_listen))
 
 
+@pytest.mark.skipif(
+    not os.path.exists("/proc/sys/net/ipv4/tcp_rto_max_ms"), reason="needs Linux 6.15"
+)
+@pytest.mark.parametrize("is_listener", [True, False])
+def test_both_ends_retransmit_soon_after_an_outage_and_outlast_it(stack, is_listener) -> None:
+    for end in Pair(stack, is_listener).ends:
+        (connected,) = {each for each in end._sockets if each.fileno() >= 0}
+        assert connected.getsockopt(socket.IPPROTO_TCP, linux._TCP_RTO_MAX_MS) == 2000
+        timeout_ms = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+        assert timeout_ms > 1e3 * tcp.SILENCE_TIMEOUT
+
+
 @pytest.mark.parametrize("fault", ["repeated", "length", "data", "oversized"])
 def test_a_wrong_message_ends_the_connection(stack, monkeypatch, fault) -> None:
     pair = Pair(stack)

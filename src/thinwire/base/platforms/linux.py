@@ -16,6 +16,9 @@ from pathlib import Path
 IS_PRESENT = sys.platform == "linux"
 _PR_SET_PDEATHSIG = 1
 _SO_MEMINFO = 55
+_TCP_RTO_MAX_MS = 44
+_MAX_RETRANSMISSION_PAUSE_MS = 2000
+"""A shorter pause would repeat packets that only wait in a slow link's queue."""
 
 
 def processor() -> str:
@@ -136,10 +139,15 @@ def dropped_datagrams(receiver: socket.socket) -> int:
 
 
 def limit_retransmissions(connected: socket.socket, seconds: float) -> None:
-    """Makes a TCP connection fail if sent data stays unacknowledged for `seconds`."""
+    """Makes a TCP connection retransmit every few seconds, and fail after `seconds` of that.
+
+    TCP otherwise doubles its pauses, so an outage would stop the data for up to twice its length.
+    """
     if sys.platform == "linux":
-        with suppress(OSError):  # Sandboxes may lack the option.
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1e3 * seconds))
+        tcp = socket.IPPROTO_TCP
+        with suppress(OSError):  # Sandboxes may lack the options, and the second needs Linux 6.15.
+            connected.setsockopt(tcp, socket.TCP_USER_TIMEOUT, int(1e3 * seconds))
+            connected.setsockopt(tcp, _TCP_RTO_MAX_MS, _MAX_RETRANSMISSION_PAUSE_MS)
 
 
 # Sockets in the abstract namespace, which leave no file behind. Elsewhere these raise an OSError.

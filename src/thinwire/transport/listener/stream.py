@@ -21,6 +21,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
+from thinwire.base.platforms import linux
 from thinwire.transport.listener.address import Address
 from thinwire.transport.listener.login import MAX_MESSAGE, Admission, ClientLogin, ServerLogin
 
@@ -32,6 +33,9 @@ MAX_RECORD = 1 << 18
 MAX_WORD = 256
 """The maximum size in bytes of a record that is sent while a connection is being set up."""
 HANDSHAKE_TIMEOUT = 20.0
+DEAD_AFTER = 120.0
+"""The seconds without an acknowledgement after which a connection counts as dead. Retransmissions
+take half a minute on a congested link."""
 KEY_BYTES = 1 << 36
 """The number of bytes after which a key is replaced. TLS 1.3 allows AES-GCM about 389 GB."""
 _LENGTH = struct.Struct("<ii")
@@ -183,9 +187,10 @@ def connect_to(address: Address, timeout: float) -> socket.socket:
 
 
 def prepare(connected: socket.socket, timeout: float | None) -> None:
-    """Sets a TCP socket's timeout, and makes it send small records without delay."""
+    """Sets a TCP socket's timeout, and makes it send small records and lost packets promptly."""
     connected.settimeout(timeout)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    linux.limit_retransmissions(connected, DEAD_AFTER)
 
 
 def shut_down(connected: socket.socket) -> None:

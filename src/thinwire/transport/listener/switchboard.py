@@ -29,9 +29,6 @@ from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, MAGIC, Stream,
 
 PURPOSE = "switchboard"
 PAIRING_TIMEOUT = 30.0
-DEAD_AFTER = 120.0
-"""The seconds without an acknowledgement after which a connection counts as dead. Retransmissions
-take half a minute on a congested link."""
 RELAYED_BYTES = 1 << 17
 _WHENCE = "whence"
 
@@ -66,7 +63,6 @@ class Switchboard:
 
     def serve(self, accepted: socket.socket) -> None:
         """Serves a connection until it ends, or until it is handed over to another process."""
-        linux.limit_retransmissions(accepted, DEAD_AFTER)
         if accepted.recv(1, socket.MSG_PEEK) != MAGIC[:1]:
             with self._connect_store() as store:
                 _relay(accepted, store, None)
