@@ -52,7 +52,7 @@ def test_a_speedup_is_logged_only_against_a_current_whole_step(monkeypatch, is_c
     reviewer = SimpleNamespace(controller=Controller(Timings(4)))
     for index in range(20):
         steps.step_ends(now=float(index))
-        steps.add_sample(StepSample(index, 0, 0.75, 0.25))
+        steps.add_sample(StepSample(index, 0, 0.75, 0.25, 0.5))
         step = StepReport(0, 0.75, 0.5, 1.5, True, span=steps.span())
         steps.review_ends(
             dict.fromkeys((0, 1), Report(step, is_whole_current=is_current)), 0, reviewer

@@ -372,7 +372,6 @@ class Manager:
                 frame = StepFrame(frame.header._replace(report=report), frame.statistics)
             return frame
 
-        start_time = self._clock()
         bits = member.bits
         while True:
             try:
@@ -391,9 +390,7 @@ class Manager:
         self._note_end_of_exchange()
         if exchanged.frames.reports or self.reviewer.is_near(group):
             connections = group.mailbox.connections
-            member.link.exchange_ends(
-                exchanged.received, connections, start_time, sum(mean.entries), bits
-            )
+            member.link.exchange_ends(exchanged.received, connections, sum(mean.entries), bits)
             self._log_routes(group)
             # Each change of the members leads to a review, so no branch is missed here.
             branch = f"{group.view.group}.{exchanged.view}.{len(exchanged.frames)}"

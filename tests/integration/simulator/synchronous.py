@@ -92,7 +92,7 @@ class SynchronousScript(Script):
         self._has_just_caught_up = False
         self._samples: deque[StepSample] = deque(maxlen=20)
         self._reading: HarmReading | None = None
-        self._computed = 0, 0.0, 0.0
+        self._computed = 0, 1.0, 0.0, 0.0
 
     def run(self) -> int:
         scenario = self._scenario
@@ -167,10 +167,11 @@ class SynchronousScript(Script):
         if self.last_exchange is None:
             self._samples.clear()
         else:
-            plan, seconds, ended = self._computed
-            self._samples.append(StepSample(self.last_exchange[1], plan, seconds, began - ended))
+            plan, fraction, seconds, ended = self._computed
+            sample = StepSample(self.last_exchange[1], plan, seconds, began - ended, fraction)
+            self._samples.append(sample)
         self._machine.compute_step(self.process, self._fraction)
-        self._computed = self.windows.plan, scheduler.now - began, scheduler.now
+        self._computed = self.windows.plan, self._fraction, scheduler.now - began, scheduler.now
 
     def _swap_notes(self) -> None:
         """Most steps have none. In some, the scripts differ in their notes' count or topic."""

@@ -111,7 +111,7 @@ class Steps:
         scripts[1] += self._stalls[step]
         cost = max(0.0, self.transfer(step, bits) - job.hidden * part) + self._outages[step]
         seconds = max(scripts) + cost + job.factoring * (bits < 2)
-        samples = (StepSample(step, 0, script, seconds - script) for script in scripts)
+        samples = (StepSample(step, 0, script, seconds - script, 0.5) for script in scripts)
         return GroupStep.of(dict(enumerate(samples)))
 
 

@@ -7,11 +7,15 @@ import pytest
 
 from tests.sync.costs.model import ALONE, Job, Run, Scenario, from_seed, share_of_best
 from thinwire.algorithm.step_report import StepReport
+from thinwire.algorithm.waits import Wait
 from thinwire.sync.costs.admission import costs_in
 from thinwire.sync.costs.bottleneck import describe_bottleneck
+from thinwire.sync.costs.choice import Machines
 from thinwire.sync.costs.controller import Controller, Review
+from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.costs.steps import GroupStep
 from thinwire.sync.costs.timings import Timings
+from thinwire.sync.harm.guard import Guard
 from thinwire.sync.reducer.frames import Report, StepSample
 
 
@@ -67,12 +71,13 @@ def test_seeds_come_close_to_the_best_fixed_choice() -> None:
     assert min(shares) > 0.9
 
 
-def steps_of(*scripts, cost=0.0):
+def steps_of(*scripts, cost=0.0, fraction=0.5):
     """Returns 32 steps, in which each machine's script takes the times of its list in turn."""
     steps = []
     for index in range(32):
         times = [each[index % len(each)] for each in scripts]
-        samples = (StepSample(index, 0, time, max(times) + cost - time) for time in times)
+        seconds = max(times) + cost
+        samples = (StepSample(index, 0, time, seconds - time, fraction) for time in times)
         steps.append(GroupStep.of(dict(enumerate(samples))))
     return steps
 
@@ -104,6 +109,47 @@ def test_the_listener_is_in_every_subset() -> None:
 def test_one_long_pause_is_no_reason_for_a_trial() -> None:
     steps = steps_of([0.5], [0.5] * 10 + [120] + [0.5] * 30)
     assert not controller_after(steps, reports_of(2, 0.5, 1)).wants_trial
+
+
+def test_the_whole_steps_of_the_start_do_not_count_against_a_group() -> None:
+    whole_steps = steps_of([2], [2], cost=0.8, fraction=1.0)[:3]
+    steps = whole_steps + steps_of([1], [1], cost=0.8)[:3]
+    controller = controller_after(steps, reports_of(2, 1, 2))
+    assert controller.timings.period == pytest.approx(1.8)
+    assert controller.machines is Machines.ALL
+
+
+def test_a_group_with_outages_waits_for_fewer_bits_if_a_return_would_cost_more() -> None:
+    """At 4 bits the link gains nothing, and the state takes 50 s."""
+    costs = StepCosts(2.4, Wait(0.0, 8 / 12e6), entries=6_000_000)
+    reports = reports_of(2, 2.4, 4.8, steps_left=260, can_rehearse=True)
+    usual, outage = (steps_of([2.4], [2.4], cost=cost)[0] for cost in (2.3, 15.5))
+    controller = Controller(Timings(4))
+    for index in range(34):
+        waits = costs.waits(4, Guard(readings=index).prospects(4, index))
+        step = outage if index % 10 == 2 else usual
+        controller = controller.after([step], Review(reports, costs, waits))
+        assert controller.machines is Machines.ALL
+
+
+def test_a_timed_width_bounds_the_estimates_of_its_neighbours() -> None:
+    timings = Timings(4).after(steps_of([1], [1], cost=1.0)).at(1)
+    timings = timings.after(steps_of([1], [1], cost=0.1)[:4])
+    hidden_by_burst = StepCosts(1.0, Wait(0.0, 1e-12), entries=1 << 20)
+    seconds = [timings.seconds(bits, hidden_by_burst) for bits in (3, 4, 8, 16)]
+    assert seconds == pytest.approx([1.5, 2, 2, 2])
+
+
+def test_what_a_failed_width_has_saved_does_not_keep_a_slow_group_together() -> None:
+    costs = StepCosts(0.5, Wait(0.0, 2e-6), entries=1 << 20)
+    reports = reports_of(2, 0.5, 1, steps_left=1000)
+    controller = Controller(Timings(1))
+    controller = controller.after(steps_of([0.5], [0.5]), Review(reports, costs, {1: 0}))
+    assert controller.credit > 10
+    controller = controller.at(3)
+    for step in steps_of([0.5], [0.5], cost=0.8)[:6]:
+        controller = controller.after([step], Review(reports, costs, {3: 0}))
+    assert controller.wants_trial
 
 
 def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:

@@ -115,7 +115,7 @@ def test_a_frame_reads_back_with_and_without_its_extras() -> None:
         7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, joined_at=1, passes=9
     )
     steady = StepHeader(info, BatchLabel((0, 8), 1, 8, may_drop=True))
-    samples = [StepSample(3, 1, 0.5, 0.25)]
+    samples = [StepSample(3, 1, 0.5, 0.25, 0.5)]
     review = steady._replace(
         report=Report(samples=samples, host=9), orders=Orders(stop=True), harm=HarmReading(0.25)
     )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from thinwire.base.units import format_seconds
-from thinwire.sync.costs.steps import GroupStep, quantile, without_longest
+from thinwire.sync.costs.steps import GroupStep, quantile, typical
 from thinwire.sync.costs.subsets import script_seconds
 from thinwire.sync.reducer.frames import Reports
 
@@ -22,7 +22,7 @@ def describe_bottleneck(
         transfer: the seconds for which the link holds up a step at most.
         link_advice: the remedy for a slow link.
     """
-    steps = without_longest(steps)
+    steps = typical(steps)
     cost = fmean(step.cost for step in steps)  # What the exchange of gradients adds to a step.
     parts = script_seconds(steps)  # By machine: the mean seconds of its own work.
     slowest = max(parts, key=parts.__getitem__)

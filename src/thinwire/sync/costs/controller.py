@@ -29,10 +29,13 @@ from thinwire.coordination.plans.slowdown import (
 from thinwire.coordination.plans.timer import MIN_STEPS
 from thinwire.sync.costs.choice import Machines, Width, choose
 from thinwire.sync.costs.estimates import StepCosts
-from thinwire.sync.costs.steps import GroupStep, without_longest
+from thinwire.sync.costs.steps import GroupStep, typical
 from thinwire.sync.costs.subsets import Alternative, best_alternative
 from thinwire.sync.costs.timings import Timings
 from thinwire.sync.reducer.frames import Reports
+
+STATES_OF_RETURN = 2
+"""A machine that has stood by gets the state twice: to catch up, and when it is admitted."""
 
 
 class Review(NamedTuple):
@@ -88,13 +91,13 @@ class Controller:
         if not (steps and timings.is_timed):
             return replace(self, timings=timings)
         reports, costs, waits = review
-        usual_steps = without_longest(timings.steps)
+        usual_steps = typical(timings.steps)
         alternative = best_alternative(usual_steps, timings.cost(), reports, self.bits)
         steps_left = min(report.steps_left for report in reports.values())
         can_rehearse = len(alternative.machines) == 1 and all(
             report.can_rehearse for report in reports.values()
         )
-        later_pause = costs.state_seconds if can_rehearse else math.inf
+        later_pause = STATES_OF_RETURN * costs.state_seconds if can_rehearse else math.inf
 
         widths = {bits: Width(timings.seconds(bits, costs), wait) for bits, wait in waits.items()}
         choice = choose(widths, alternative.seconds, steps_left, later_pause=later_pause)
@@ -120,7 +123,9 @@ class Controller:
 
     def at(self, bits: float) -> Controller:
         """Returns the controller for a width that the guard or a newcomer's link has forced."""
-        return replace(self, timings=self.timings.at(bits))
+        # What narrower gradients have saved is no reason to sit out the wider ones.
+        credit = 0.0 if bits > self.bits else self.credit
+        return replace(self, timings=self.timings.at(bits), credit=credit)
 
     def with_other_shares(self) -> Controller:
         """Returns the controller without the evidence that depends on the shares."""

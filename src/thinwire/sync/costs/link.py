@@ -101,7 +101,6 @@ class LinkTimer:
         self,
         received: Sequence[Message],
         connections: Mapping[int, Connection],
-        start_time: float,
         entries: int,
         bits: float,
     ) -> None:
@@ -110,7 +109,6 @@ class LinkTimer:
         Args:
             received: the messages from the other members.
             connections: the connections to those members.
-            start_time: the time at which this machine's gradient was ready.
             entries: the number of elements in the gradient.
             bits: the gradient's width.
         """
@@ -120,11 +118,9 @@ class LinkTimer:
         ):
             return
         seconds = _busy_seconds(received)
-        # A member sends its frame when its backward pass ends. Any transfer before the last one has
-        # ended was hidden behind computation.
-        all_ready_at = max(
-            start_time, *(message.due for message in received if message.tag.kind == Kind.FRAME)
-        )
+        # A member's backward pass hides the transfer until it sends its frame. This machine's own
+        # pass must not count: it may end later only because the link has delayed its start.
+        all_ready_at = max(message.due for message in received if message.tag.kind == Kind.FRAME)
         window = max(0.0, all_ready_at - min(message.due for message in received))
         share = _busy_seconds(received, until=all_ready_at) / seconds if seconds else 0.0
 

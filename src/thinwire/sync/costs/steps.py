@@ -22,12 +22,14 @@ class GroupStep(NamedTuple):
         exchange: the index of the exchange that ends the step.
         cost: the seconds that the exchange adds to the step.
         seconds: the duration of the step.
+        is_whole: whether each member has computed all of the step, instead of its share.
     """
 
     samples: Mapping[int, StepSample]
     exchange: int
     cost: float
     seconds: float
+    is_whole: bool
 
     @property
     def script(self) -> float:
@@ -37,9 +39,10 @@ class GroupStep(NamedTuple):
     @staticmethod
     def of(samples: Mapping[int, StepSample]) -> GroupStep:
         """Combines the members' samples of one step."""
-        exchanges, _, scripts, overheads = zip(*samples.values(), strict=True)
+        exchanges, _, scripts, overheads, fractions = zip(*samples.values(), strict=True)
         seconds = (sum(scripts) + sum(overheads)) / len(samples)
-        return GroupStep(samples, exchanges[0], max(0.0, seconds - max(scripts)), seconds)
+        cost = max(0.0, seconds - max(scripts))
+        return GroupStep(samples, exchanges[0], cost, seconds, is_whole=min(fractions) == 1)
 
 
 def steps_in(reports: Reports, first_exchange: int) -> list[GroupStep]:
@@ -53,9 +56,14 @@ def steps_in(reports: Reports, first_exchange: int) -> list[GroupStep]:
     ]
 
 
-def without_longest(steps: Sequence[GroupStep]) -> list[GroupStep]:
-    """Leaves out one step, since a single pause says nothing of the future. Repeated ones stay."""
-    return sorted(steps, key=attrgetter("seconds"))[:-1]
+def typical(steps: Sequence[GroupStep]) -> list[GroupStep]:
+    """Returns the steps that stand for later ones.
+
+    A training's first steps are whole, and count only until two split ones have followed. The
+    longest step is left out, since a single pause says nothing of the future. Repeated ones stay.
+    """
+    split_steps = [step for step in steps if not step.is_whole]
+    return sorted(split_steps if len(split_steps) > 1 else steps, key=attrgetter("seconds"))[:-1]
 
 
 def quantile(values: Iterable[float], fraction: float) -> float:

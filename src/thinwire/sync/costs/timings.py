@@ -18,7 +18,7 @@ from thinwire.coordination.plans.slowdown import TRIAL_SHARE, seconds_to_retry
 from thinwire.coordination.plans.timer import MIN_STEPS
 from thinwire.sync.costs.choice import cheap_seconds
 from thinwire.sync.costs.estimates import StepCosts
-from thinwire.sync.costs.steps import GroupStep, quantile, without_longest
+from thinwire.sync.costs.steps import GroupStep, quantile, typical
 from thinwire.sync.gradients.widths import WIDTHS, is_low_rank
 
 KEPT_STEPS = 32
@@ -75,8 +75,8 @@ class Timings:
         """The mean duration of a step at the present width, with its tail; 0 until it is timed."""
         if not self.is_timed:
             return 0.0
-        script = fmean([step.script for step in without_longest(self.steps)])
-        return script + fmean([step.cost for step in without_longest(self.present_steps)])
+        script = fmean([step.script for step in typical(self.steps)])
+        return script + fmean([step.cost for step in typical(self.present_steps)])
 
     def cost(self, fraction: float = 0.5) -> float:
         """Returns a quantile of the present width's cost, by default the median."""
@@ -126,18 +126,28 @@ class Timings:
         if bits == self.bits:
             # The lower quartile, so that only a clear difference changes the width.
             return rest + self.cost(0.25) + self.device_cost
+        bounds = [rest + self._other_cost(bits, cost, costs)]
+        # A rate limiter's burst makes the link seem faster for small gradients than it is for large
+        # ones. But a step that was timed shrinks only with fewer bits, and at most in proportion.
+        for wider in self.left:
+            if wider > self.bits and not is_low_rank(wider):
+                bounds.append((rest + self._other_cost(wider, cost, costs)) * min(1, bits / wider))
+        return max(bounds)
+
+    def _other_cost(self, bits: float, cost: float, costs: StepCosts) -> float:
+        """Returns the cost of another width, given the present one's `cost`."""
         estimate = max(0.0, cost + costs.seconds(bits) - costs.seconds(self.bits))
         if is_low_rank(self.bits) and not is_low_rank(bits):  # Factoring may be most of the cost.
             estimate = min(estimate, costs.seconds(bits) - costs.step)
         left = self.left.get(bits)
         if left is None:
-            return rest + estimate
+            return estimate
         # A timing holds until another one costs the run little. Two more steps are then under way.
         # The first time, the link's rate may say that it is cheap, since a bad spell may be over.
         expected = left.cost if left.times > 1 else min(left.cost, estimate)
         lost_seconds = (MIN_STEPS + 2) * (expected - cost)
         lifetime = max(seconds_to_retry(left.times), lost_seconds / TRIAL_SHARE)
-        return rest + (left.cost if self.time < left.left_at + lifetime else estimate)
+        return left.cost if self.time < left.left_at + lifetime else estimate
 
     def _longer_script(self) -> float:
         """Returns by how much low-rank factors have clearly lengthened the script's own time."""

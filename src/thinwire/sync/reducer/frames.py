@@ -166,12 +166,14 @@ class StepSample(NamedTuple):
         plan: the number of the step's plan.
         script: the time of the script's own work, including its kernels and its loader.
         overhead: all the rest, including that exchange.
+        fraction: the fraction of the step that the member has computed.
     """
 
     exchange: int
     plan: int
     script: float
     overhead: float
+    fraction: float
 
 
 class Report(NamedTuple):
@@ -466,7 +468,7 @@ def _parse_report(parsed: Sequence[Any]) -> Report:
     samples = [StepSample(int(index), int(plan), *times) for index, plan, *times in report.samples]
     report = report._replace(samples=samples)
     numbers = [step.seconds, step.whole, report.solo_steps, report.shared_work]
-    numbers += [seconds for sample in samples for seconds in (sample.script, sample.overhead)]
+    numbers += [number for sample in samples for number in sample[2:]]
     numbers += link._replace(slowest=0)  # All of its fields; only `slowest` may be negative.
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1

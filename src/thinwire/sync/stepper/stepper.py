@@ -335,7 +335,7 @@ class Stepper:
             return
         script = previous.seconds - previous.own  # `own` is thinwire's work in the step.
         overhead = previous.own + step.waited
-        sample = StepSample(step.exchange, previous.plan, script, overhead)
+        sample = StepSample(step.exchange, previous.plan, script, overhead, previous.fraction)
         self._samples.append(sample)
         self._summary.add_sample(sample)
 
