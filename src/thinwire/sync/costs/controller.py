@@ -15,12 +15,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
+from statistics import fmean, pstdev
 from typing import NamedTuple
 
 from thinwire.coordination.plans.slowdown import (
     MIN_COMPARISONS,
-    MIN_ESTIMATED_GAIN,
     TRIAL_SHARE,
     Slowdown,
     is_faster,
@@ -31,9 +30,11 @@ from thinwire.sync.costs.choice import Machines, Width, choose
 from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.costs.steps import GroupStep, typical
 from thinwire.sync.costs.subsets import Alternative, best_alternative
-from thinwire.sync.costs.timings import Timings
+from thinwire.sync.costs.timings import CHANGE, KEPT_STEPS, Timings
 from thinwire.sync.reducer.frames import Reports
 
+STANDARD_ERRORS = 3
+"""A trial goes on while its result is within so many standard errors of the group's period."""
 STATES_OF_RETURN = 2
 """A machine that has stood by gets the state twice: to catch up, and when it is admitted."""
 
@@ -66,7 +67,8 @@ class Controller:
         state_seconds: the pause that a machine's return would cost.
         trial_steps: the steps of the alternative's trial.
         losses: the number of trials that an alternative has lost.
-        next_trial_at: the `Timings.time` before which no trial begins.
+        lost_period: the duration of a step in the last of those trials.
+        next_trial_at: the `Timings.time` before which that result holds.
     """
 
     timings: Timings
@@ -78,6 +80,7 @@ class Controller:
     state_seconds: float = 0.0
     trial_steps: Sequence[GroupStep] = ()
     losses: int = 0
+    lost_period: float = 0.0
     next_trial_at: float = 0.0
 
     @property
@@ -142,7 +145,10 @@ class Controller:
             is_proven = slowdown.comparisons >= MIN_COMPARISONS
         else:
             is_proven = slowdown.is_proven
-        return is_proven and self.timings.is_timed and self.timings.time >= self.next_trial_at
+        timings = self.timings
+        # A lost trial says nothing about a group that has become much slower than it.
+        is_due = timings.time >= self.next_trial_at or timings.period > CHANGE * self.lost_period
+        return is_proven and timings.is_timed and is_due
 
     def after_trial_steps(self, steps: Sequence[GroupStep]) -> Controller:
         """Returns the controller after further steps in which only the alternative had shares."""
@@ -157,12 +163,11 @@ class Controller:
             return 0.0
         # The first step of another size may compile, or allocate memory.
         period = fmean(seconds[1:]) + self.alternative.overhead
-        # A few batches may be short or long by chance.
-        is_noisy = min(seconds) * MIN_ESTIMATED_GAIN < max(seconds)
-        may_win = is_faster(min(seconds) + self.alternative.overhead, self.timings.period)
-        if is_noisy and may_win and len(seconds) < 3 * MIN_STEPS:
-            return 0.0
-        return period
+        # A few batches may be short or long by chance. They vary as the group's batches have.
+        parts = [max(step.samples[m].script for m in machines) for step in typical(self.timings.steps)]
+        error = period * pstdev(parts) / fmean(parts) / math.sqrt(len(seconds) - 1)
+        is_in_doubt = abs(period - self.timings.period) < STANDARD_ERRORS * error
+        return 0.0 if is_in_doubt and len(seconds) < KEPT_STEPS else period
 
     @property
     def has_won(self) -> bool:
@@ -185,5 +190,6 @@ class Controller:
         return replace(
             self.with_other_shares(),
             losses=self.losses + 1,
+            lost_period=self.trial_period,
             next_trial_at=self.timings.time + wait,
         )
