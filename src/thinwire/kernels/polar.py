@@ -151,22 +151,23 @@ def _step(X: Tensor, a: float, b: float, c: float) -> Tensor:
 
 def round_for_exact_products(X: Tensor, along: int) -> None:
     """Rounds X in place, so that sums of up to `TERMS` products along an axis are exact."""
-    inverse, units = _units(X, along)
-    X.mul_(inverse).round_().mul_(units)
+    # A float32 sum with this multiple of the power of two keeps only whole 64ths of that power.
+    shift = 1.5 * 2**23 / 64
+    powers = _powers(X.abs().amax(along, keepdim=True))
+    X.add_(powers, alpha=shift).sub_(powers, alpha=shift)
 
 
 def _whole(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
     """Returns whole numbers up to 128, and a power of two for each row (1) or column (0)."""
-    inverse, units = _units(X, along)
-    return torch.mul(X, inverse).round_(), units
-
-
-def _units(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
-    """Returns the reciprocals of those powers of two, and the powers."""
     largest = torch.maximum(X.amax(along, keepdim=True), X.amin(along, keepdim=True).neg_())
-    bits = largest.clamp_(min=TINY).view(torch.int32) & EXPONENT
-    inverse = (2 * ONE - bits).view(torch.float32)
-    return inverse.mul_(64), bits.view(torch.float32).mul_(1 / 64)
+    powers = _powers(largest)
+    inverse = (2 * ONE - powers.view(torch.int32)).view(torch.float32)
+    return torch.mul(X, inverse.mul_(64)).round_(), powers.mul_(1 / 64)
+
+
+def _powers(largest: Tensor) -> Tensor:
+    """Rounds magnitudes down to powers of two, of at least `TINY`, in place."""
+    return largest.clamp_(min=TINY).view(torch.int32).bitwise_and_(EXPONENT).view(torch.float32)
 
 
 def _product(left: tuple[Tensor, Tensor], right: tuple[Tensor, Tensor]) -> Tensor:

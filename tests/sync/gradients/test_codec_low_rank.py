@@ -8,13 +8,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.sync.in_memory import Exchange, assert_is_held, gradients_of, residual_of, state_of
 from thinwire import kernels
 from thinwire.cli.join import options
 from thinwire.errors import FrameError
+from thinwire.kernels import polar
 from thinwire.kernels.gradient_format import BLOCK, MOST_SCALE, blocks_of, sections_of
 from thinwire.kernels.gradient_tiles import MeanScaling
+from thinwire.sync.gradients import tiles
 from thinwire.sync.gradients.codec import LowRankCodec
 from thinwire.sync.gradients.layout import (
     BucketLayout,
@@ -104,7 +107,7 @@ def test_a_gradient_of_low_rank_arrives_at_once(N, owners) -> None:
     assert (means[0].params[0].grad - exact).norm() < 0.3 * exact.norm()
 
 
-@pytest.mark.parametrize("size", [1e-15, 1.0, 1e20])
+@pytest.mark.parametrize("size", [1e-20, 1e-15, 1.0, 1e20, 1e27])
 def test_the_residual_of_noise_stays_bounded_at_any_magnitude(size) -> None:
     draw = torch.Generator().manual_seed(0)
     means = [GradientMean([torch.zeros(64, 64)]) for _ in range(2)]
@@ -366,6 +369,43 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners) -> None:
         return state_of(means)
 
     assert reduced(True).equal(reduced(False))
+
+
+class Operations(TorchDispatchMode):
+    """Counts the operations that would be launches on a GPU."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += not function.is_view and "empty" not in function.__name__
+        return function(*args, **kwargs or {})
+
+
+def test_a_further_shape_adds_few_operations_however_many_layers_have_it(monkeypatch) -> None:
+    monkeypatch.setattr(tiles, "cpu_has_bfloat16", lambda: False)
+
+    def operations(*shapes) -> int:
+        means = [GradientMean([torch.ones(s) for s in shapes], least=1 << 30) for _ in range(2)]
+        for p in (p for mean in means for p in mean.params):
+            p.grad = torch.ones_like(p)
+        Exchange(means, 1).run()
+        with Operations() as counted:
+            Exchange(means, 1).run()
+        return counted.count // len(means)
+
+    first, second = (256, 256), (256, 384)
+    assert operations(first, second, second, second) == operations(first, second)
+    assert operations(first, second) - operations(first) <= 50
+
+
+def test_factors_are_rounded_to_whole_64ths_of_their_largest_power_of_two() -> None:
+    draw = torch.Generator().manual_seed(0)
+    X = torch.randn(40, 121, generator=draw) * 2.0 ** torch.arange(-70, 51)
+    X[:, 70] = torch.arange(-20, 20) / 128 + 1  # Ties.
+    unit = X.abs().amax(0).clamp(min=polar.TINY).double().log2().floor().exp2() / 64
+    expected = (X / unit).round() * unit
+    polar.round_for_exact_products(X, along=0)
+    assert X.double().equal(expected)
 
 
 def test_no_global_generator_is_used() -> None:

@@ -164,7 +164,9 @@ class Controller:
         # The first step of another size may compile, or allocate memory.
         period = fmean(seconds[1:]) + self.alternative.overhead
         # A few batches may be short or long by chance. They vary as the group's batches have.
-        parts = [max(step.samples[m].script for m in machines) for step in typical(self.timings.steps)]
+        parts = [
+            max(step.samples[m].script for m in machines) for step in typical(self.timings.steps)
+        ]
         error = period * pstdev(parts) / fmean(parts) / math.sqrt(len(seconds) - 1)
         is_in_doubt = abs(period - self.timings.period) < STANDARD_ERRORS * error
         return 0.0 if is_in_doubt and len(seconds) < KEPT_STEPS else period

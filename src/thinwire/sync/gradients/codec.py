@@ -49,7 +49,7 @@ from thinwire.kernels.gradient_tiles import (
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.layout import BucketLayout, Budget, Stack
 from thinwire.sync.gradients.scales import MIN_UNBIASED_BITS
-from thinwire.sync.gradients.tiles import FactoredTiles, MatrixCopy, TableRows
+from thinwire.sync.gradients.tiles import DecodedTiles, FactoredTiles, MatrixCopy, TableRows
 from thinwire.sync.gradients.widths import FACTOR_BITS
 
 MAX_CACHED_PARTS = 8
@@ -220,22 +220,29 @@ class LowRankCodec:
         local_index: int | None,
         scaling: MeanScaling,
     ) -> None:
-        self.apply_decoded(gradient, [*map(self.decode, bodies)], local_index, scaling)
+        self.apply_decoded(gradient, self.decode(bodies), local_index, scaling)
 
     @property
     def decoded_entries(self) -> int:
         """The number of float32 elements that a decoded body takes."""
         return BLOCK * self._matrices.blocks
 
-    def decode(self, body: Sections, out: Tensor | None = None) -> DecodedBody:
-        """Multiplies a body's factors. That is most of the work of `apply`, and changes nothing.
+    def decode(self, bodies: Sequence[Sections], out: Tensor | None = None) -> list[DecodedBody]:
+        """Multiplies the bodies' factors. That is most of the work of `apply`, and changes nothing.
 
         Args:
-            body: a machine's body.
-            out: (decoded_entries,) float32 memory for the matrices; by default it is allocated.
+            bodies: the bodies of some machines.
+            out: (bodies, decoded_entries) float32 for the matrices; by default it is allocated.
         """
-        (dense,), (tiles,) = self._split([body], self._dense.blocks)
-        return DecodedBody(dense, self._matrices_of(tiles, out) if self._layout.stacks else None)
+        dense, tiles = self._split(bodies, self._dense.blocks)
+        if not self._layout.stacks:
+            return [DecodedBody(each, None) for each in dense]
+        copies = [self._new_matrices(None if out is None else out[n]) for n in range(len(bodies))]
+        with self._in_float32():
+            for compressor, by_body in self._decode_tiles(tiles, self._layout.stacks):
+                for decoded, matrices in zip(by_body, copies, strict=True):
+                    compressor.write(decoded, matrices)
+        return [DecodedBody(*pair) for pair in zip(dense, copies, strict=True)]
 
     def apply_decoded(
         self,
@@ -263,12 +270,17 @@ class LowRankCodec:
             self._dense.apply_sum(gradient, dense_total, dense_own, scaling)
         if not self._layout.stacks:
             return
-        sums = self._matrices_of(tile_total)
+        sums = self._new_matrices()
+        sent = self._new_matrices()
+        _, own_tiles = self._split([] if own.body is None else [own.body], self._dense.blocks)
         if own.body is None:
-            sent = self._matrices_of(None)
-        else:
-            _, (own_tiles,) = self._split([own.body], self._dense.blocks)
-            sent = self._matrices_of(own_tiles, skipped=shard.stacks)
+            sent.numbers.zero_()
+        by_stack = self._decode_tiles([tile_total, *own_tiles], self._layout.stacks)
+        with self._in_float32():
+            for compressor, (decoded_total, *decoded_own) in by_stack:
+                compressor.write(decoded_total, sums)
+                if decoded_own and compressor.stack not in shard.stacks:
+                    compressor.write(decoded_own[0], sent)
         # An owner has sent the sum, less what the others have contributed to it.
         for stack in shard.stacks:
             sent.copy_stack(sums, stack)
@@ -300,27 +312,16 @@ class LowRankCodec:
         self, bodies: Sequence[Sections], stacks: Sequence[Stack], u: MatrixCopy, sign: int
     ) -> None:
         """Adds the tiles of some bodies to `u`, or subtracts them."""
-        for body in bodies if stacks else ():
-            with self._in_float32():
-                for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
-                    tiles.add(tile_numbers, u, sign)
+        with self._in_float32():
+            for compressor, by_body in self._decode_tiles(bodies, stacks):
+                for decoded in by_body:
+                    compressor.add(decoded, u, sign)
 
-    def _matrices_of(
-        self, body: Sections | None, out: Tensor | None = None, skipped: Sequence[Stack] = ()
-    ) -> MatrixCopy:
-        """Decodes a body's tiles, where None stands for zeros. The caller overwrites `skipped`."""
+    def _new_matrices(self, out: Tensor | None = None) -> MatrixCopy:
+        """Returns room for a decoded body, in `out` if that is given."""
         blocks, device = self._matrices.blocks, self._bucket.device
         numbers = host.scratch(self.decoded_entries, device=device) if out is None else out
-        matrices = MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
-        if body is None:
-            numbers.zero_()
-            return matrices
-        stacks = self._layout.stacks
-        with self._in_float32():
-            for tiles, tile_numbers in _by_stack(stacks, self._dequantize(body, stacks)):
-                if tiles.stack not in skipped:
-                    tiles.write(tile_numbers, matrices)
-        return matrices
+        return MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
 
     def _apply_matrices(
         self,
@@ -341,13 +342,26 @@ class LowRankCodec:
         summed = [bodies[id(term)] for term in terms]
         apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
 
-    def _dequantize(self, body: Sections, stacks: Sequence[Stack]) -> Tensor:
-        """Returns a body's numbers in float32, by applying it to a scratch gradient."""
-        numbers = host.empty(8 * len(body.codes) // FACTOR_BITS, device=self._bucket.device)
-        pending = PendingGradient(self._numbers(stacks), [numbers], [None])
-        apply = kernels.for_gradients(self._bucket.device).apply_gradients
-        apply(pending, None, [body], FACTOR_BITS, MeanScaling(1.0))
-        return numbers
+    def _decode_tiles(
+        self, bodies: Sequence[Sections], stacks: Sequence[Stack]
+    ) -> Iterator[tuple[FactoredTiles | TableRows, list[DecodedTiles]]]:
+        """Yields the compressor of each stack, and what each body holds of that stack.
+
+        All bodies share the operations, which saves launches.
+        """
+        if not (bodies and stacks):
+            return
+        device = self._bucket.device
+        tiling = self._numbers(stacks)
+        numbers = host.empty(len(bodies) * BLOCK * tiling.blocks, device=device)
+        by_body = numbers.view(len(bodies), -1)
+        apply = kernels.for_gradients(device).apply_gradients
+        for body, out in zip(bodies, by_body, strict=True):
+            # Applied to a scratch gradient, a body gives its numbers.
+            scratch = PendingGradient(tiling, [out], [None])
+            apply(scratch, None, [body], FACTOR_BITS, MeanScaling(1.0))
+        for compressor, stack_numbers in _by_stack(stacks, by_body):
+            yield compressor, compressor.decode(stack_numbers)
 
     def _split(
         self, bodies: Sequence[Sections], dense_blocks: int
@@ -400,8 +414,8 @@ def _tiling_of_numbers(stacks: Sequence[Stack]) -> Tiling:
 def _by_stack(
     stacks: Sequence[Stack], numbers: Tensor
 ) -> Iterator[tuple[FactoredTiles | TableRows, Tensor]]:
-    """Yields the compressor of each stack, and a (tiles, tile_numbers) view of its numbers."""
-    parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks])
+    """Yields the compressor of each stack, and a (..., tiles, tile_numbers) view of its part."""
+    parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks], -1)
     for stack, part in zip(stacks, parts, strict=True):
         tiles = (TableRows if stack.shape.is_table else FactoredTiles)(stack)
-        yield tiles, part.view(stack.tiles, -1)[:, : stack.tile_numbers]
+        yield tiles, torch.unflatten(part, -1, (stack.tiles, -1))[..., : stack.tile_numbers]

@@ -27,16 +27,20 @@ from thinwire.sync.gradients.layout import Stack
 POWER_ITERATIONS = 2
 MAX_CHEAP_RANK = 16
 """Up to this rank, a tile gets an extra iteration: it is cheap, and low ranks miss the most."""
-SCALE_FLOOR = 8
-"""The mean scale over this number is added to each scale, so that no row's noise is magnified."""
+WEIGHT_FLOOR = 1 / 8
+"""This share of the mean weight is added to each weight, so that no row's noise is magnified."""
 RIDGE = 1e-4
-"""The value added to the diagonal of a Gram matrix, since its vectors may be linearly dependent."""
+"""The diagonal of a Gram matrix grows by this share, since its vectors may be dependent."""
 TINY = 1e-30
 MAX_FACTOR = 2.0**50
 """No valid factor is larger. The factors of a damaged body are clamped, and so stay finite."""
 MIN_ROW_SHARE = 1 / 16
 """A table's row is sent only if its root mean square is at least this multiple of a typical block's
 largest element in the step's gradient. Smaller rows hold only what rounding has left over."""
+
+
+DecodedTiles = tuple[Tensor, ...]
+"""What one body holds of a stack: two factors, or the indices of some rows and those rows."""
 
 
 class MatrixCopy(NamedTuple):
@@ -83,15 +87,18 @@ class MatrixCopy(NamedTuple):
 class FactoredTiles:
     """Sends each matrix of a stack as the two factors of a low-rank approximation.
 
-        x = u / (row scales * column scales)
+        x = u / sqrt(row weights * column weights)
         P = an orthonormal basis near x's leading left singular vectors, by power iterations
         Q = P^T x
-        u ~ (P * row scales)^T (Q * column scales)
+        u ~ (P * sqrt(row weights))^T (Q * sqrt(column weights))
 
-    Adam divides each element by its recent magnitude, so errors count relative to the scales, which
-    follow the magnitudes in u. A tile's numbers are a matrix of shape (rank, rows + columns), and
-    are rounded as one. So each pair of vectors has its own scales. If it shared them with the
+    Adam divides each element by its recent magnitude, so errors count relative to the weights,
+    which follow the magnitudes in u. A tile's numbers are a matrix of shape (rank, rows + columns),
+    and are rounded as one. So each pair of vectors has its own scales. If it shared them with the
     leading pair, the weaker pairs would be rounded toward zero, and arrive late.
+
+    On a GPU, most operations here take less time than their launch. So x is never formed: the
+    iterations hold P and Q divided by the roots of their weights, which saves operations.
 
     Source: PowerSGD (arXiv 1905.13727).
     Differs: each machine factors its own matrix, the factors are quantized, rows and columns are
@@ -105,44 +112,50 @@ class FactoredTiles:
     def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
         """Writes the factors of the tiles in `u` into (tiles, tile_numbers)."""
         matrices = _for_products(u.view(self.stack))
-        row_scales, column_scales = _scales(matrices)
+        row_weights, column_weights = _weights(matrices)
 
         def times(vectors: Tensor, other: Tensor) -> Tensor:
             return torch.bmm(vectors.to(other.dtype), other).float()
 
-        shape = self.stack.kept, self.stack.shape.columns
-        Q = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
-        extra_iterations = 1 if self.stack.kept <= MAX_CHEAP_RANK else 0
-        for _ in range(POWER_ITERATIONS + extra_iterations):
-            P = _orthonormal(times(Q / column_scales, matrices.mT).div_(row_scales))
-            Q = times(P / row_scales, matrices).div_(column_scales)
-            Q_sizes = _largest(Q)
-            Q.div_(Q_sizes)
-        # Both factors get the same magnitude, since a block of the body may span them.
-        P_sizes = _largest(P)
-        common = Q_sizes.mul_(P_sizes).sqrt_()
-        left, right = torch.split(self._as_factors(numbers), self._sides, 2)
-        torch.mul(P.mul_(common / P_sizes), row_scales, out=left)
-        torch.mul(Q.mul_(common), column_scales, out=right)
+        def basis_from(Q: Tensor) -> Tensor:
+            return _orthonormal(times(Q, matrices.mT), row_weights)
 
-    def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
-        """Adds the matrices that (tiles, tile_numbers) stand for to `u`, or subtracts them."""
-        P, Q = self._decode(numbers)
+        shape = self.stack.kept, self.stack.shape.columns
+        noise = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
+        P = basis_from(noise * column_weights.rsqrt())
+        extra_iterations = 1 if self.stack.kept <= MAX_CHEAP_RANK else 0
+        for _ in range(POWER_ITERATIONS + extra_iterations - 1):
+            P = basis_from(times(P, matrices).div_(column_weights))
+        right = times(P, matrices)
+        left = P.mul_(row_weights)
+        # Both factors get the same magnitude, since a block of the body may span them.
+        balance = _largest(right).div_(_largest(left)).sqrt_()
+        left_numbers, right_numbers = torch.split(self._as_factors(numbers), self._sides, -1)
+        torch.mul(left, balance, out=left_numbers)
+        torch.div(right, balance, out=right_numbers)
+
+    def decode(self, numbers: Tensor) -> list[DecodedTiles]:
+        """Returns each body's two factors, rounded so that their product is exact.
+
+        Args:
+            numbers: (bodies, tiles, tile_numbers), which is overwritten.
+        """
+        factors = self._as_factors(numbers).clamp_(-MAX_FACTOR, MAX_FACTOR)
+        round_for_exact_products(factors, along=-2)
+        return list(zip(*torch.split(factors, self._sides, -1), strict=True))
+
+    def add(self, decoded: DecodedTiles, u: MatrixCopy, sign: int) -> None:
+        """Adds one body's matrices to the tiles in `u`, or subtracts them."""
+        P, Q = decoded
         u.view(self.stack).baddbmm_(P.mT, Q, alpha=sign)
 
-    def write(self, numbers: Tensor, u: MatrixCopy) -> None:
+    def write(self, decoded: DecodedTiles, u: MatrixCopy) -> None:
         """Overwrites the tiles in `u` with those matrices."""
-        P, Q = self._decode(numbers)
+        P, Q = decoded
         torch.bmm(P.mT, Q, out=u.view(self.stack))
 
     def _as_factors(self, numbers: Tensor) -> Tensor:
-        return numbers.view(self.stack.tiles, self.stack.kept, -1)
-
-    def _decode(self, numbers: Tensor) -> tuple[Tensor, ...]:
-        """Returns both factors, rounded so that their product is exact."""
-        factors = self._as_factors(numbers).clamp(-MAX_FACTOR, MAX_FACTOR)
-        round_for_exact_products(factors, along=1)
-        return torch.split(factors, self._sides, 2)
+        return torch.unflatten(numbers, -1, (self.stack.kept, -1))
 
 
 class TableRows:
@@ -167,16 +180,23 @@ class TableRows:
         least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self.stack.shape.columns**0.5)
         rows.masked_fill_((norms.gather(1, indices) < least)[:, :, None], 0.0)
 
-    def add(self, numbers: Tensor, u: MatrixCopy, sign: int) -> None:
-        indices, rows = self._decode(numbers)
+    def decode(self, numbers: Tensor) -> list[DecodedTiles]:
+        """Returns the indices of each body's sent rows, and those rows."""
+        marks, rows = self._marks_and_rows(numbers)
+        # A stable sort puts the marked rows first, in order. Unlike `nonzero`, it needs no sync.
+        indices = marks.eq(0).byte().argsort(stable=True)[..., : self.stack.kept]
+        return list(zip(indices, rows, strict=True))
+
+    def add(self, decoded: DecodedTiles, u: MatrixCopy, sign: int) -> None:
+        indices, rows = decoded
         tables = u.view(self.stack)
         places = indices[:, :, None].expand_as(rows)
         tables.scatter_(1, places, tables.gather(1, places).add_(rows, alpha=sign))
 
-    def write(self, numbers: Tensor, u: MatrixCopy) -> None:
+    def write(self, decoded: DecodedTiles, u: MatrixCopy) -> None:
         """Writes only the blocks that hold a sent row, and marks all others as zeros."""
         stack = self.stack
-        indices, rows = self._decode(numbers)
+        indices, rows = decoded
         marks = u.blocks_of_tables(stack).zero_()
         # The blocks that each sent row may touch: one more than it fills, as it may be unaligned.
         steps = torch.arange(blocks_of(stack.shape.columns) + 1, device=indices.device)
@@ -188,12 +208,6 @@ class TableRows:
         u.numbers.view(-1, BLOCK).index_fill_(0, blocks.ravel(), 0.0)
         u.view(stack)[tiles, indices] = rows
 
-    def _decode(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the indices of the sent rows, and those rows."""
-        marks, rows = self._marks_and_rows(numbers)
-        # A stable sort puts the marked rows first, in order. Unlike `nonzero`, it needs no sync.
-        return marks.eq(0).byte().argsort(stable=True)[:, : self.stack.kept], rows
-
     def _typical_peak(self, u: MatrixCopy) -> Tensor:
         """Returns (tiles, 1): the geometric mean over the blocks that have a gradient, or NaN."""
         peaks = u.blocks_of_tables(self.stack)
@@ -203,8 +217,8 @@ class TableRows:
 
     def _marks_and_rows(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         stack = self.stack
-        rows = numbers[:, -stack.kept * stack.shape.columns :]
-        return numbers[:, : stack.shape.rows], rows.view(stack.tiles, stack.kept, -1)
+        rows = numbers[..., -stack.kept * stack.shape.columns :]
+        return numbers[..., : stack.shape.rows], torch.unflatten(rows, -1, (stack.kept, -1))
 
 
 def _for_products(matrices: Tensor) -> Tensor:
@@ -218,17 +232,22 @@ def _empty_like(matrices: Tensor, dtype: torch.dtype) -> Tensor:
     return host.scratch(matrices.numel(), dtype, matrices.device).view(matrices.shape)
 
 
-def _scales(matrices: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns the scales of the rows and of the columns, as (tiles, 1, n) with a mean near 1."""
+def _weights(matrices: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns the weights of the rows and of the columns, each as (tiles, 1, n).
 
-    def relative(sums: Tensor) -> Tensor:
-        return sums.div_(sums.mean(2, keepdim=True).clamp_(min=TINY)).add_(1 / SCALE_FLOOR)
+    Both are sums of magnitudes, so x has a norm near 1 for any u, and no product overflows. One
+    step only estimates what Adam will divide by, so x follows the weights halfway: by their roots.
+    """
+
+    def mean_of(sums: Tensor) -> Tensor:
+        return sums.mean(2, keepdim=True).clamp_(min=TINY)
 
     magnitudes = torch.abs(matrices, out=_empty_like(matrices, matrices.dtype))
-    row_scales = relative(magnitudes.sum(2)[:, None].float())
-    column_sums = torch.bmm(row_scales.reciprocal().to(matrices.dtype), magnitudes)
-    # One step only estimates what Adam will divide by, so the scales follow it halfway.
-    return row_scales.sqrt_(), relative(column_sums.float()).sqrt_()
+    rows = magnitudes.sum(2)[:, None].float()
+    mean_row = mean_of(rows)
+    rows.add_(mean_row, alpha=WEIGHT_FLOOR)
+    columns = torch.bmm((mean_row / rows).to(matrices.dtype), magnitudes).float()
+    return rows, columns.add_(mean_of(columns), alpha=WEIGHT_FLOOR)
 
 
 def _largest(vectors: Tensor) -> Tensor:
@@ -236,13 +255,16 @@ def _largest(vectors: Tensor) -> Tensor:
     return vectors.abs().amax(2, keepdim=True).clamp_(min=TINY)
 
 
-def _orthonormal(vectors: Tensor) -> Tensor:
-    """Returns a basis of each tile's rows, by a Cholesky QR: torch's own QR loops over a batch."""
-    vectors.div_(_largest(vectors))
-    gram = torch.bmm(vectors, vectors.mT)
-    gram.diagonal(dim1=1, dim2=2).mul_(1 + RIDGE).add_(RIDGE)
+def _orthonormal(vectors: Tensor, weights: Tensor) -> Tensor:
+    """Returns B / sqrt(weights), for an orthonormal basis B of each tile's vectors / sqrt(weights).
+
+    This is a Cholesky QR, since torch's own QR loops over a batch.
+    """
+    weighted = vectors / weights
+    gram = torch.bmm(weighted, vectors.mT)
+    gram.diagonal(dim1=1, dim2=2).mul_(1 + RIDGE).add_(TINY)
     try:
-        basis: Tensor = solve_triangular(cholesky_ex(gram).L, vectors, upper=False)
+        basis: Tensor = solve_triangular(cholesky_ex(gram).L, weighted, upper=False)
     except RuntimeError as error:
         # cuSOLVER starts in each new thread, with memory that torch's cache may have taken by then.
         if gram.is_cpu:
@@ -252,6 +274,7 @@ def _orthonormal(vectors: Tensor) -> Tensor:
             f"a Cholesky factorization fails on {gram.device}, so the host computes it, which is "
             f"slower: {first_sentence(error)}",
         )
-        near = solve_triangular(cholesky_ex(host.to_cpu(gram)).L, host.to_cpu(vectors), upper=False)
+        lower = cholesky_ex(host.to_cpu(gram)).L
+        near = solve_triangular(lower, host.to_cpu(weighted), upper=False)
         basis = host.to_device(near, vectors.device)
     return basis

@@ -43,11 +43,10 @@ class EarlyDecoder:
             return
         if self._memory is None:
             self._memory = host.scratch(self._room, device=self._device)
-        decoded = self._decoded[number] = {}
-        for machine, body in bodies.items():
-            sections = sections_of(body.to(self._device), codec.bits)
-            self._room -= size
-            decoded[machine] = codec.decode(sections, self._memory[self._room : self._room + size])
+        self._room -= len(bodies) * size
+        out = self._memory[self._room : self._room + len(bodies) * size].view(len(bodies), size)
+        sections = [sections_of(body.to(self._device), codec.bits) for body in bodies.values()]
+        self._decoded[number] = dict(zip(bodies, codec.decode(sections, out), strict=True))
 
     def bodies_of(self, number: int, machines: Sequence[int]) -> list[DecodedBody]:
         """Returns these machines' decoded bodies of a message; none if it was not decoded."""
