@@ -90,16 +90,12 @@ def plain(me, sizes, workers=0, speeds=None):
     return {**found, "end": saved(model)}
 
 
-class InfoNCELoss(nn.Module):
-    forward = staticmethod(in_batch_negatives)
-
-
 def unusual(me, kind):
     """Returns the sizes of the batches in a second epoch."""
     enter_split(me, batch="keep" if kind == "one flag" and me.rank else "split")
     model, optimizer = made(nn.BatchNorm1d(16) if kind == "BatchNorm" else nn.Identity())
     losses = {"negatives": in_batch_negatives, "sum": partial(entropy, reduction="sum")}
-    loss = InfoNCELoss() if kind == "a known loss" else losses.get(kind, entropy)
+    loss = losses.get(kind, entropy)
     batch = {"one sample": 1, "other sizes": 8 + 8 * me.rank}.get(kind, 8)
     loader = DataLoader(Rows(), 8, drop_last=True) if kind == "stream" else shuffled(batch, 48)
     for _ in range(2):

@@ -6,14 +6,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from tests.script.test_split_losses import plain_tensors  # noqa: F401
-from thinwire.script.join_mode.split.coupling import BatchShape
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.terms import LossGraph
 
 READS = {"item": lambda x: x.item(), "float": float, "detach": lambda x: x.detach().tolist()}
-OF_BATCH = StepPart(0.5, 4, shape=BatchShape(4))
+OF_BATCH = StepPart(0.5, 4, samples=4)
 OF_WINDOW = StepPart(0.5, 2, passes=2)
 pytestmark = [
     pytest.mark.filterwarnings("ignore:Converting a tensor with requires_grad"),

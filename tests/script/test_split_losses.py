@@ -1,4 +1,4 @@
-"""The weighted mean of the parts' gradients is the whole batch's, or the loss is found coupled."""
+"""The weighted mean of the parts' gradients is the whole batch's."""
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
@@ -12,7 +12,6 @@ from torch import nn
 
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
 from thinwire.script.join_mode.split.addends import is_watching_sums, watch_sums
-from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.reads import TESTS
@@ -35,15 +34,6 @@ SEPARATE = {name: each for name, each in LOSSES.items() if name not in UNLIKE} |
     "detection": f"(torch.stack([{EACH}.sum(), out.abs().sum()]) / (1 + y).sum() * len(y)).sum()",
     "pairs": "F.cosine_similarity(out, model(-x)).mean()",
     "two views": "model(torch.cat([x, -x])).view(2, -1, 4).prod(0).mean()",
-}
-TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
-    "a product": "F.cross_entropy(out @ model(-x).T, rows(y))",
-    "distances": "torch.cdist(out, model(-x)).mean()",
-    "fixed keys": "F.cross_entropy(F.cosine_similarity(out[:, None], x[:, :4], dim=-1), rows(y))",
-    "covariance": "(out.T @ out).square().mean()",
-    "root": "F.mse_loss(out, x[:, :4]).sqrt()",
-    "dice": "(out.sigmoid() * x[:, :4].abs()).sum() / out.sigmoid().sum()",
-    "survival": "(out[:, 0].logcumsumexp(0) - out[:, 0]).mean()",
 }
 
 
@@ -104,23 +94,6 @@ def test_the_weighted_parts_have_the_gradient_of_the_whole(name, seed, samples, 
         assert not divisors.why_inexact
     mean = sum(divisor * gradient for divisor, gradient in found) / sum(d for d, _ in found)
     torch.testing.assert_close(mean, whole, atol=1e-5, rtol=1e-4)
-
-
-@pytest.mark.parametrize("samples", [4, 8, 12, 24])
-@pytest.mark.parametrize("name", SEPARATE | TOGETHER)
-def test_autograd_shows_whether_a_loss_couples_its_samples(name, samples) -> None:
-    model, batch = made(1, samples)
-    loss = 2.0**16 * loss_of((SEPARATE | TOGETHER)[name], model, *batch)
-    assert couples_samples(loss, BatchShape(samples)) == (name in TOGETHER)
-    assert all(p.grad is None for p in model.parameters())
-    loss.backward()
-
-
-def test_batch_norm_between_two_losses_does_not_couple_the_loss() -> None:
-    model, (x, y, _) = made(0, 16)
-    hidden = model[0](x)
-    loss = F.cross_entropy(model[2](nn.BatchNorm1d(24)(hidden)), y) + hidden.square().mean()
-    assert not couples_samples(loss, BatchShape(16))
 
 
 PER_SAMPLE = "sum(F.cross_entropy(out[n, None], y[n, None]) for n in range(len(y)))"

@@ -77,12 +77,11 @@ def test_a_machine_keeps_its_rows_from_step_to_step() -> None:
     ("recipe", "unit"),
     [
         (Recipe(1, 8), "micro-batch"),
-        (Recipe(4, 2, coupled_by="a loss", has_batch_norm=True), "micro-batch"),
+        (Recipe(4, 2, has_batch_norm=True), "micro-batch"),
         (Recipe(1, 4, prefers_batch=True), "micro-batch"),
         (Recipe(4, 4, prefers_batch=True), "sample"),
         (Recipe(16, has_batch_norm=True), "sample"),
         (Recipe(15, has_batch_norm=True), "batch"),
-        (Recipe(64, coupled_by="a loss"), "batch"),
         (Recipe(16, 2, has_groups=True), "batch"),
         (Recipe(1), "batch"),
         (Recipe(0), "batch"),

@@ -1,6 +1,7 @@
 """A reason against split steps that shows after `len(loader)` leaves them to one machine."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -34,24 +35,13 @@ schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
 def loss_of(rows):
     seen.append(rows.tolist())
     y = wrapped(x[rows])
-    return (y @ y.T if kind in ("pairs", "Trainer") else y).square().mean()
+    return (y @ y.T if kind == "pairs" else y).square().mean()
 
-if kind == "Trainer":
-    from transformers import Trainer, TrainingArguments
-
-    class Own(Trainer):
-        def compute_loss(self, model, inputs, **_):
-            return loss_of(inputs["input"])
-
-    given = TrainingArguments("out", num_train_epochs=1, save_strategy="no", use_cpu=True)
-    Own(model, given, train_dataset=[{"input": n} for n in range(96)],
-        optimizers=(optimizer, schedule)).train()
-else:
-    for rows in loader:
-        optimizer.zero_grad()
-        loss_of(rows).backward()
-        optimizer.step()
-        schedule.step()
+for rows in loader:
+    optimizer.zero_grad()
+    loss_of(rows).backward()
+    optimizer.step()
+    schedule.step()
 found = {"seen": seen, "lr": schedule.get_last_lr(), "end": model.state_dict()["0.weight"].tolist()}
 if os.environ.get("RANK", "0") == "0":
     print(json.dumps(found))
@@ -59,7 +49,7 @@ if wrapped is not model:
     torch.distributed.destroy_process_group()
 """
 PYTHON = (sys.executable,)
-COMPARES = "the loss compares the samples"
+COMPARES = r"the loss of line \d+ of \S*train.py compares the samples"
 
 
 @pytest.mark.parametrize(
@@ -67,7 +57,6 @@ COMPARES = "the loss compares the samples"
     [
         (PYTHON, "centered", COMPARES),
         (PYTHON, "BatchNorm", "BatchNorm"),
-        pytest.param(PYTHON, "Trainer", COMPARES, marks=exhaustive),
         pytest.param(TWO_RANKS, "pairs", COMPARES, marks=exhaustive),
     ],
 )
@@ -78,7 +67,7 @@ def test_machines_that_start_together_train_as_one(run, python, kind, why) -> No
     (output,), (log,) = ended(first)
     second.communicate(timeout=200)
     log = " ".join(log.split())
-    assert log.count(f"cannot be split, since {why}") == 1, log
+    assert len(re.findall(f"cannot be split, since {why}", log)) == 1, log
     assert "--batch keep" in log
     assert "so it is sharded" not in log
     alone = subprocess.check_output(run.command(""), text=True)

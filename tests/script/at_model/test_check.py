@@ -39,6 +39,11 @@ def storing(model, h, y):
     return h
 
 
+def normalizing_its_gradient(model, h, y):
+    h.register_hook(lambda gradient: gradient / gradient.norm())
+    return h
+
+
 def kinds_of(model):
     torch.manual_seed(0)
     arguments = Arguments((torch.randn(ROWS, 6),), {"y": torch.arange(ROWS) % 4})
@@ -81,6 +86,8 @@ def test_independent_rows_pass_without_a_trace(head, kinds):
         (lambda m, h, y: (h, h.mean(0)), "a statistic of its rows"),
         (lambda m, h, y: h.T, "first dimension"),
         (lambda m, h, y: h.view(ROWS, -1)[:, 3], "fails on a part"),
+        (lambda m, h, y: h * (torch.arange(len(h)) < 10)[:, None], "depend on the other samples"),
+        (normalizing_its_gradient, "gradients of its parts"),
         (counting, "keeps `counts`"),
         (storing, "keeps `features`"),
     ],

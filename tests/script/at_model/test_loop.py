@@ -32,6 +32,7 @@ BLIND = [
     "loss = loss_of(x, y) / accumulation",
     "loss += 0.1 * out.square().mean()",
     "meter.update(loss.item(), x.size(0))",
+    "meter.update(loss.item(), len(x)); print(meter.sum / meter.count)",
     "print(len(x) / (time.time() - start))",
     "seen += len(x); print(seen / elapsed)",
     "if args.save_images and step: save_image(x)",
@@ -45,6 +46,9 @@ KEEPS = [
     "total += (out.argmax(1) == y).sum().item()",
     "total = total + (out.argmax(1) == y).sum()",
     "seen += x.numel(); rate = schedule(seen)",
+    "meter.update(loss.item(), len(x)); print(meter.sum / SIZE)",
+    "sizes.append(len(x)); rate = schedule(sum(sizes))",
+    "labels.extend(y.tolist()); print(Counter(labels))",
     "targets[y] = out.detach()",
     "predictions.extend(out.argmax(1).tolist())",
     "metric.update(out, y)",
@@ -59,6 +63,7 @@ WITHIN_A_BATCH = [
     "loss = F.cross_entropy(out, y, weight=1 / y.bincount())",
     "loss = F.cross_entropy(out - out.mean(0), y)",
     "print(step * len(x))",
+    "loss = loss + (out[y == 1].mean() if (y == 1).any() else 0)",
 ]
 
 

@@ -180,8 +180,9 @@ class JoinedWorld(World):
 
     def _watch_calls(self, models: Sequence[nn.Module]) -> None:
         splitter = self._data.splitter
-        if self._data.division.wants_split and splitter.policy.can_split_at_model:
-            splitter.at_model.watch(models, self.optimizer_registry.script_steps)
+        if self._data.division.wants_split and splitter.policy.checks_calls:
+            inner = (m.module if isinstance(m, Wrapper) else m for m in models)
+            splitter.at_model.watch(inner, self.optimizer_registry.script_steps)
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""

@@ -107,8 +107,9 @@ def _is_plain_float(p: Tensor) -> bool:
 def compared_buffers(buffers: Iterable[Tensor], statistics: Iterable[Tensor]) -> list[Tensor]:
     """Returns the buffers that a check covers. `statistics` are averaged in every step instead."""
     averaged = set(map(id, statistics))
-    # A count of batches is a scalar, and differs with a machine's micro-batches.
-    return [buffer for buffer in buffers if buffer.dim() and id(buffer) not in averaged]
+    # A count of batches is an integer scalar, and differs with a machine's micro-batches.
+    compared = (buffer for buffer in buffers if buffer.dim() or buffer.is_floating_point())
+    return [buffer for buffer in compared if id(buffer) not in averaged]
 
 
 def make_drift_check(

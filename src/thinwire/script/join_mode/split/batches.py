@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from math import prod
 from typing import Any
 
 import torch
@@ -17,10 +16,8 @@ from torch import Tensor
 
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan, Slot
-from thinwire.script.join_mode.split.coupling import BatchShape
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.splitter import StepSplitter
-from thinwire.script.join_mode.watch.content import tensors_of
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 IGNORED_LABEL = -100
@@ -144,8 +141,8 @@ class BatchCutter:
         part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
-        shape = _batch_shape(batch, int(part.weight) // self._readers)
-        arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
+        samples = int(part.weight) // self._readers
+        arrived = part._replace(weight=_tokens_in(batch) or part.weight, samples=samples)
         if self._is_cutting:
             self._arrived.append(arrived)
         elif self._may_train:
@@ -166,12 +163,6 @@ def _select_samples(batch: Any, positions: list[int]) -> Any:
     if isinstance(batch, Tensor | ndarray):
         return batch[positions]
     return [batch[position] for position in positions]
-
-
-def _batch_shape(batch: Any, samples: int) -> BatchShape | None:
-    tensors = tensors_of(batch)
-    lengths = {prod(shape[:dims]) for shape in [t.shape for t in tensors] for dims in (1, 2)}
-    return BatchShape(samples, lengths) if samples else None
 
 
 def _tokens_in(batch: Any) -> int:

@@ -6,7 +6,7 @@
     else one machine trains
 
 A loader's sweep asks `cut_for` what could be divided, and calls `sweep_begins`. The first step is
-whole: `check_loss` examines its losses, and `first_step_ends` settles the choice.
+whole: `check_loss` has its losses checked, and `first_step_ends` settles the choice.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.counts import line_that_skips_short_batches
-from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
 from thinwire.script.join_mode.split.cuts import (
     MIN_SAMPLES,
     NO_LOADER,
@@ -30,6 +29,7 @@ from thinwire.script.join_mode.split.cuts import (
     for_one_machine,
 )
 from thinwire.script.join_mode.split.log import SplitLog
+from thinwire.script.join_mode.split.loss_check.checks import LossChecks
 from thinwire.script.join_mode.split.modules import Modules, inspect_modules
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
@@ -38,8 +38,8 @@ from thinwire.script.join_mode.split.ways import LoaderSplit, Split, WindowSplit
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
-MAX_PROBED_LOSSES = 8
-"""Limits how many kinds of loss are probed, since a script may build a new graph in every step."""
+MAX_CHECKED_LOSSES = 8
+"""Limits how many kinds of loss are checked, since a script may build a new graph in every step."""
 NO_SPLIT = Split()
 
 
@@ -49,7 +49,7 @@ class _Training:
     Attributes:
         in_loader: the split in the loader, which learns the divisors of the training's loss.
         modules: the properties of the script's modules; None until they are needed.
-        probed_kinds: the operations of each kind of loss that has been probed.
+        doubt: why the loss could not be checked; "" if it could.
         keeps_batches: whether loaders yield whole batches, although they could be cut.
         one_machine: the cut of a run that leaves its steps to one machine; otherwise None.
     """
@@ -57,7 +57,7 @@ class _Training:
     def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
         self.in_loader = LoaderSplit(activity, other_parts)
         self.modules: Modules | None = None
-        self.probed_kinds: set[tuple[str, ...]] = set()
+        self.doubt = ""
         self.keeps_batches = False
         self.one_machine: Cut | None = None
 
@@ -72,6 +72,7 @@ class SplitChoice:
         other_parts: queries the machines that compute the other parts.
         windows: the split by micro-batches.
         at_model: the split at the model, which checks the calls of the first step.
+        loss_checks: checks the losses of the first step.
 
     Attributes:
         loops: finds the loop that reads a loader.
@@ -87,6 +88,7 @@ class SplitChoice:
         other_parts: OtherParts,
         windows: WindowSplit,
         at_model: ModelSplit,
+        loss_checks: LossChecks,
     ) -> None:
         self.loops = Loops()
         self.log = SplitLog()
@@ -97,6 +99,7 @@ class SplitChoice:
         self._other_parts = other_parts
         self._windows = windows
         self._at_model = at_model
+        self._loss_checks = loss_checks
         # How each loop, by its call stack, can tell a part from a batch; and how the newest can.
         self._why_loops_look: dict[Hashable, str] = {}
         self._why_looks = ""
@@ -190,12 +193,7 @@ class SplitChoice:
         modules = self.training.modules
         if modules is None or self._activity.has_new_optimizer:
             modules = self.training.modules = inspect_modules(made_after=self)
-        coupled_by = loop.coupled_by or modules.coupled_by
-        if coupled_by and self._policy.can_split_at_model:
-            self._at_model.need(f"{coupled_by} compares the samples of a batch with each other")
-            coupled_by = ""
-        recipe = recipe._replace(coupled_by=coupled_by, has_batch_norm=modules.has_batch_norm)
-        return choose_cut(recipe, machines)
+        return choose_cut(recipe._replace(has_batch_norm=modules.has_batch_norm), machines)
 
     def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
         """Chooses the split at the model, if the loop with this call stack looks at its batch."""
@@ -230,38 +228,49 @@ class SplitChoice:
 
     # The first step.
 
-    def check_loss(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
-        """Looks for a reason not to cut batches in the loader, once for each kind of loss."""
-        training = self.training
-        if training.in_loader.divisors.ignores_parts:
+    def check_loss(self, loss: Tensor, graph: LossGraph, samples: int) -> None:
+        """Looks for a reason not to cut batches in the loader, before a loss's backward pass."""
+        divisors = self.training.in_loader.divisors
+        if divisors.shares.is_ambiguous and self._policy.must_be_exact:
+            self.keep_batches("the parts of a batch have loss terms that cannot be matched")
+        if divisors.ignores_parts:
             self.keep_batches(
                 "the loss does not shrink with the batch, so it must use data from outside the "
                 "batch"
             )
+        kinds = self._loss_checks.kinds
         kind = graph.kind
-        if kind in training.probed_kinds or len(training.probed_kinds) >= MAX_PROBED_LOSSES:
+        is_first = not kinds
+        if not (kinds[kind] if kind in kinds else len(kinds) >= MAX_CHECKED_LOSSES):
+            self._loss_checks.pass_begins(loss, kind)
+        if not is_first:
             return
-        is_first = not training.probed_kinds
-        training.probed_kinds.add(kind)
         items = self._step_sampler.cut.items
-        may_probe = not (training.modules and training.modules.has_backward_hooks)
-        reason = ""
-        if couples_samples(loss, shape, may_probe):
-            reason = "the loss compares the samples of a batch with each other"
-        elif is_first and (line := line_that_skips_short_batches(shape.samples)):
-            reason = f"line {line} of the script leaves out a batch that has fewer samples"
-        if reason and self._policy.can_split_at_model and self.is_in_whole_first_step:
-            self._at_model.need(reason)
-        elif reason and is_first and not self._policy.may_shard:
-            self._leave_to_one_machine(reason)
-        elif reason:
-            self.keep_batches(reason)
+        if line := line_that_skips_short_batches(samples):
+            self.avoid_loader(
+                f"line {line} of the script leaves out a batch that has fewer samples"
+            )
         elif items < MIN_SAMPLES * self._policy.fewest_machines:
             self.keep_batches(f"a batch of {items} would leave a machine with a single sample")
+
+    def avoid_loader(self, reason: str, is_certain: bool = True) -> None:
+        """Stops cutting batches in the loader. The user may overrule an uncertain reason."""
+        policy = self._policy
+        if not is_certain:
+            self.training.doubt = reason
+        if policy.can_split_at_model and self.is_in_whole_first_step:
+            self._at_model.need(reason)
+        elif policy.accepts_parts and not is_certain:
+            self.log.sees_parts(reason)
+        elif len(self._loss_checks.kinds) == 1 and not policy.may_shard:
+            self._leave_to_one_machine(reason, may_accept=not is_certain)
+        else:
+            self.keep_batches(reason)
 
     def first_step_ends(self) -> None:
         """Settles where an optimizer's steps are split, once its first step has been seen."""
         at_model = self._at_model
+        self._loss_checks.first_step_ends()
         refusal = at_model.checks.refusal
         model_cut = at_model.checks.cut
         # A recurrent model may keep a state for each row, which stays on one machine.
@@ -295,8 +304,11 @@ class SplitChoice:
     def _cannot_split_at_model(self, why_needed: str, why_not: str) -> None:
         """Lets one machine train, unless a loop only looks at its batch and may see parts."""
         refusal = self._at_model.checks.refusal
-        only_looks = why_needed == self._why_looks and not self._model_couples_samples
-        if only_looks and not self._policy.must_be_exact:
+        is_doubt = why_needed == self.training.doubt
+        only_looks = (is_doubt or why_needed == self._why_looks) and not self._model_couples_samples
+        if only_looks and (
+            self._policy.accepts_parts if is_doubt else not self._policy.must_be_exact
+        ):
             self.log.sees_parts(why_needed)
             return
         is_explained = (refusal and refusal.reason == why_needed) or not self._policy.is_synchronous
@@ -320,4 +332,5 @@ class SplitChoice:
     def trains_alone(self) -> None:
         """Stops cutting batches, since no other machine could compute the remaining samples."""
         self.training.keeps_batches = True
+        self._loss_checks.stop()
         self.log.whole_steps_are_explained()

@@ -24,7 +24,6 @@ class Recipe(NamedTuple):
         batch: the number of dataset items in a batch of the loader; 0 if that is unknown.
         window: the number of micro-batches per step if a trainer accumulates them; otherwise 1.
         has_groups: whether the script generates groups of answers and reuses them in later batches.
-        coupled_by: the name of a loss that compares the samples of a batch; "" if none is known.
         has_batch_norm: whether the model has BatchNorm.
         multiple: the number that the size of a batch must be a multiple of.
         prefers_batch: whether the loop logs a loss that it divides by the window's length.
@@ -35,7 +34,6 @@ class Recipe(NamedTuple):
     batch: int
     window: int = 1
     has_groups: bool = False
-    coupled_by: str = ""
     has_batch_norm: bool = False
     multiple: int = 1
     prefers_batch: bool = False
@@ -80,8 +78,6 @@ def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
         reason = f"its loader takes one item of the dataset at a time, and {no_window}"
     elif batch < multiple * machines:
         reason = f"a batch of {batch} is too small for {machines} machines, and {no_window}"
-    elif recipe.coupled_by:
-        reason = f"{recipe.coupled_by} compares the samples of a batch with each other"
     elif recipe.has_batch_norm and batch < min_size * machines:
         reason = f"BatchNorm would see fewer than {min_size} of a batch's {batch} samples"
     else:

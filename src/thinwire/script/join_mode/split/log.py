@@ -25,8 +25,8 @@ AT_MODEL = (
     "batches, as on one machine, since %s"
 )
 SEES_PARTS = (
-    "%s, but gets only this machine's part of each step. So what it counts or keeps differs from "
-    "one machine's"
+    "%s. That line gets only this machine's part of each step, so its result can differ from one "
+    "machine's"
 )
 
 

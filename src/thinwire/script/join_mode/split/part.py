@@ -7,7 +7,6 @@ from typing import NamedTuple
 from torch import Tensor
 
 from thinwire.coordination.plans.plan import Plan
-from thinwire.script.join_mode.split.coupling import BatchShape
 
 Place = tuple[int, ...]
 """The epoch and the index of a batch, which identify it on all machines; empty if unknown."""
@@ -20,7 +19,7 @@ class StepPart(NamedTuple):
         fraction: the fraction of the micro-batches or samples that this machine computes.
         weight: the number of micro-batches, samples or tokens over which the loss is averaged.
         plan: the plan that assigned this part; None if no plan did.
-        shape: the shape of this rank's part of a batch; None for micro-batches.
+        samples: the number of samples in this rank's part of a batch; 0 for micro-batches.
         passes: the number of micro-batches in this part.
         place: the place of the part's batch, or of its last batch.
         is_copy: whether the batch stays whole for timing, and another machine counts its samples.
@@ -29,7 +28,7 @@ class StepPart(NamedTuple):
     fraction: float = 1.0
     weight: int | Tensor = 1
     plan: Plan | None = None
-    shape: BatchShape | None = None
+    samples: int = 0
     passes: int = 1
     place: Place = ()
     is_copy: bool = False

@@ -54,6 +54,11 @@ class SplitPolicy:
         return self.machines if self.may_shard else 2
 
     @property
+    def checks_calls(self) -> bool:
+        """Whether the first step checks that the parts of a model's calls add up."""
+        return self.is_synchronous and not self.may_shard
+
+    @property
     def can_split_at_model(self) -> bool:
         """Whether the machines could exchange a model's outputs. Only a first rank has a link."""
         return self.is_synchronous and not self.may_shard and local_ranks() == 1
@@ -80,12 +85,11 @@ class Loop(NamedTuple):
     """A training loop, as its library reports it.
 
     Args:
-        window, coupled_by, prefers_batch, why_no_window: see `Recipe` in cuts.py.
+        window, prefers_batch, why_no_window: see `Recipe` in cuts.py.
         why_looks: how the user's own step of a trainer can tell a part from a whole batch.
     """
 
     window: int = 1
-    coupled_by: str = ""
     prefers_batch: bool = False
     why_no_window: str = ""
     why_looks: str = ""

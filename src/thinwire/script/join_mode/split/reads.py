@@ -134,7 +134,7 @@ class LossReads:
         whole: float | None = None
         if present:
             part, _ = present
-            whole = self._whole_step_value(scalar) if part.shape else None
+            whole = self._whole_step_value(scalar) if part.samples else None
         return method(scalar if whole is None else torch.full_like(scalar, whole), *operands)
 
     def _whole_step_value(self, scalar: Tensor) -> float | None:
@@ -157,15 +157,14 @@ class LossReads:
         if not graph.is_of_samples or any(map(_has_had_pass, graph.scalars)):
             return None
         part, counts = present
-        query = self._value_for_micro_batch if part.shape is None else self._value_for_batch
+        query = self._value_for_batch if part.samples else self._value_for_micro_batch
         self._reads += 1
         return query(graph, scalar.data.item(), part, part.fraction if counts else 0.0)
 
     def _value_for_batch(
         self, graph: LossGraph, value: float, part: StepPart, fraction: float
     ) -> float | None:
-        assert part.shape is not None
-        samples = part.shape.samples
+        samples = part.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors[self._reads]
         watch_sums()  # If a later loss has a term that another part lacks, its value is needed.

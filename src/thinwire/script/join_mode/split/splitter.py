@@ -25,6 +25,7 @@ from thinwire.coordination.plans.timer import time_after_kernels
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.choice import SplitChoice
 from thinwire.script.join_mode.split.identities import TermNames
+from thinwire.script.join_mode.split.loss_check.checks import LossChecks
 from thinwire.script.join_mode.split.losses import LossGraphs, share_losses
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import OpenBatch, Place, StepPart
@@ -88,6 +89,7 @@ class StepSplitter:
         whole_steps: decides which batches are left uncut, so that a whole step can be timed.
         windows: splits the micro-batches of a step, if a library accumulates them.
         at_model: splits the calls of the model instead of the batches, if the script needs that.
+        loss_checks: checks that a loss may be computed on a part of a batch.
         choice: decides how steps are split.
         training: the state of the current training.
         step: the state of the current step.
@@ -102,11 +104,23 @@ class StepSplitter:
         self.other_parts = OtherParts()
         self.whole_steps = WholeSteps()
         self.windows = WindowSplit()
+        self.loss_checks = LossChecks()
         self.at_model = ModelSplit(
-            step_sampler, activity, self.other_parts, self.whole_steps, policy.is_trial
+            step_sampler,
+            activity,
+            self.other_parts,
+            self.whole_steps,
+            self.loss_checks,
+            policy.is_trial,
         )
         self.choice = SplitChoice(
-            policy, step_sampler, activity, self.other_parts, self.windows, self.at_model
+            policy,
+            step_sampler,
+            activity,
+            self.other_parts,
+            self.windows,
+            self.at_model,
+            self.loss_checks,
         )
         self.training = TrainingRecord()
         self.step = Step(StepTotal())
@@ -127,6 +141,7 @@ class StepSplitter:
         """Forgets the previous training."""
         self.step_sampler.training_begins()
         self.choice.training_begins()
+        self.loss_checks.training_begins()
         self.windows.open_window(passes=0)
         self.training.carried.passes_end()
         self.training = TrainingRecord()
@@ -149,10 +164,17 @@ class StepSplitter:
         self._reads.part_begins()
         if training.carried.is_relevant and part.place and is_first_rank():
             self._watch_carried_state(part)
+        if self.loss_checks.passes_left:
+            self._record_loss(part)
 
     def record_guess(self, part: StepPart) -> None:
-        """Records a whole batch of a loader that may not train. Its loss must still be probed."""
+        """Records a whole batch of a loader that may not train. Its loss must still be checked."""
         self.part = part
+        self._record_loss(part)
+
+    def _record_loss(self, part: StepPart) -> None:
+        if not self.at_model.why_needed:
+            self.loss_checks.batch_begins(part.samples)
 
     def window_begins(self, part: StepPart) -> OpenWindow:
         """Like `record`, for this machine's micro-batches of a step."""
@@ -203,6 +225,8 @@ class StepSplitter:
         """Inspects and weights the loss of a training backward pass, before that pass runs."""
         step = self.step
         part = self.part
+        if self.loss_checks.passes_left:
+            self.loss_checks.tape.watch.stop()
         if part.place != self.batch.place:  # The batch was a guess, or Accelerate has read ahead.
             self.batch = OpenBatch(part.place)
         self.batch.pass_begins()
@@ -220,9 +244,9 @@ class StepSplitter:
         self._reads.pass_begins(graph)
         split = self.choice.split
         is_cut = split is self.choice.training.in_loader
-        # The first batch of a later training may precede its cut, and must be probed, too.
-        if part.shape is not None and (is_cut or split is self.windows):
-            self.choice.check_loss(loss, graph, part.shape)
+        # The first batch of a later training may precede its cut, and must be checked, too.
+        if part.samples and (is_cut or split is self.windows):
+            self.choice.check_loss(loss, graph, part.samples)
         weighing = split.weigh(graph, part, step, counts=is_cut and not self.is_idle)
         step.add_pass(weighing.divisor)
         if self.other_parts.group or self._listener.needs_losses():
@@ -240,6 +264,8 @@ class StepSplitter:
             divisor = self.step.weights[-1] if self.step.weights else None
             weight = float(self.part.weight if divisor is None else divisor)
             share_losses(self.step.losses, self.other_parts, weight, self.counted_fraction)
+        if self.loss_checks.passes_left and (finding := self.loss_checks.pass_ends()):
+            self.choice.avoid_loader(*finding)
         if self._activity.has_new_optimizer or not self.training.first_gradient_at:
             # On a GPU, the pass has only been queued. Its time decides whether a machine may join.
             self.training.first_gradient_at = time_after_kernels(self.training.device)
@@ -257,7 +283,7 @@ class StepSplitter:
         """The time from the training's first part to its first gradient, without the checks."""
         training = self.training
         seconds = training.first_gradient_at - training.began_at
-        return max(0.0, seconds - self.at_model.checks.seconds)
+        return max(0.0, seconds - self.at_model.checks.seconds - self.loss_checks.seconds)
 
     def total(self) -> StepTotal:
         """Returns the sum of this machine's parts of the current step, so far."""

@@ -135,10 +135,10 @@ class LoaderSplit(Split):
         self._other_parts = other_parts
 
     def weigh(self, graph: LossGraph, part: StepPart, step: Step, counts: bool) -> Weighing:
-        if part.shape is None:
+        if not part.samples:
             return UNWEIGHTED
         divisors = self.divisors
-        samples = part.shape.samples
+        samples = part.samples
         whole = round(samples / part.fraction)
         is_first = not step.weights
         weighing = divisors.weigh(graph, samples, whole, is_first, counts, local_ranks() > 1)

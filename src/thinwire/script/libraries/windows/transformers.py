@@ -6,7 +6,6 @@ A *window* is the sequence of micro-batches whose gradients are accumulated for 
 from __future__ import annotations
 
 import math
-import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -30,18 +29,13 @@ from thinwire.script.libraries.windows.window import (
 )
 from thinwire.trainers.patch import replaced
 
-COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
-"""Matches the trainers whose loss has a baseline that is a mean over the batch."""
-
 
 def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
     """Returns how a trainer's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
-    names = (cls.__name__ for cls in type(trainer).__mro__)
-    coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
     if trainer.is_deepspeed_enabled:
-        return Loop(1, coupled_by, why_no_window="DeepSpeed counts the micro-batches itself")
+        return Loop(why_no_window="DeepSpeed counts the micro-batches itself")
     owns_window = hasattr(trainer, "get_batch_samples")
-    loop = Loop(trainer.args.gradient_accumulation_steps if owns_window else 1, coupled_by)
+    loop = Loop(trainer.args.gradient_accumulation_steps if owns_window else 1)
     # The class has the methods, since thinwire wraps those of the instance.
     methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
     steps = [(MethodType(method, trainer), 1) for method in methods]

@@ -1,10 +1,12 @@
 """Checks that the parts of a model's call add up to the whole call.
 
-The call runs on all rows, and on two parts of unequal size. The parts must give the whole call's
-outputs and gradient, and change the module in the same way. Dropout and BatchNorm are switched off
-meanwhile. Any other randomness is measured by a second whole call, and allowed for. Since that
-noise could hide a coupling, a third whole call then has the first one's random numbers, and other
-samples beside those of one part.
+The call runs forward on all rows, and on two parts of unequal size. The parts must give the whole
+call's outputs, and change the module in the same way. Then the gradients of two parts must add up.
+Backward passes cost the most, so those two parts divide only a sample of the rows.
+
+Dropout and BatchNorm are switched off meanwhile. Any other randomness is measured by a second whole
+call, and allowed for. Since that noise could hide a coupling, a third whole call then has the first
+one's random numbers, and other samples beside those of one part.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ from thinwire.script.join_mode.split.modules import BATCH_NORMS
 from thinwire.script.join_mode.split.terms import LossGraph
 
 MIN_ROWS = 4
+GRADIENT_ROWS = 8
+"""The number of rows whose gradients are compared."""
 TOLERANCE = 1e-3
 GPU_TOLERANCE = 0.02
 HALF_TOLERANCE = 0.1
@@ -117,26 +121,20 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
     for hook in (hook for each in module.modules() for hook in forward_hooks(each)):
         if getattr(hook, "__module__", "torch").partition(".")[0] not in HOOKS_OF_LIBRARIES:
             raise NotSeparable("has a forward hook, which would see only a part")
-    first = tuple(range(0, rows, 3))
-    parts = first, tuple(row for row in range(rows) if row % 3)
     passes = _Passes(module, call, arguments)
-    try:
-        with _without_noise(module), eagerly():
-            whole = passes.run(tuple(range(rows)), seed=0)
-            again = whole
-            among_others = None
-            if passes.is_random:
-                again = passes.run(tuple(range(rows)), seed=1)
-                among_others = passes.run(tuple(row - row % 3 for row in range(rows)), seed=0)
-            results = [passes.run(part, seed) for seed, part in enumerate(parts, 2)]
-    except Exception as error:
-        raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
-    comparison = _Comparison(whole, again, results, parts, _tolerance(module, whole))
-    kinds = comparison.kinds()
-    if among_others is not None:
-        comparison.check_first_part(among_others, kinds)
-    comparison.check_gradients(kinds)
-    comparison.check_changes()
+    all_rows = tuple(range(rows))
+    # The rows are spread out, since a batch may be sorted.
+    sample = tuple(sorted({row * rows // GRADIENT_ROWS for row in range(GRADIENT_ROWS)}))
+    with _without_noise(module), eagerly():
+        comparison = passes.compare(all_rows, has_gradients=sample == all_rows)
+        kinds = comparison.kinds()
+        comparison.check_changes()
+        if passes.is_random:
+            among_others = passes.run(tuple(row - row % 3 for row in all_rows), seed=0)
+            comparison.check_first_part(among_others, kinds)
+        if sample != all_rows:
+            comparison = passes.compare(sample, has_gradients=True)
+        comparison.check_gradients(kinds)
     # The layers that were switched off are random, too.
     has_dropout = any(isinstance(each, DROPOUTS) for each in module.modules())
     return Layout(kinds, passes.divisors, passes.is_random or has_dropout)
@@ -166,7 +164,7 @@ def _tolerance(module: nn.Module, whole: _Pass) -> float:
 
 
 class _Passes:
-    """Runs a call forward and backward on some of its rows.
+    """Runs a call on some of its rows.
 
     Attributes:
         is_random: whether a pass has used torch's generators.
@@ -182,7 +180,21 @@ class _Passes:
         self._params = [p for p in module.parameters() if p.requires_grad]
         self._generators = generators_of(self._params[0].device)
 
-    def run(self, positions: Positions, seed: int) -> _Pass:
+    def compare(self, positions: Positions, has_gradients: bool) -> _Comparison:
+        """Runs the call on some rows, and on two parts of them."""
+        parts = positions[::3], tuple(row for n, row in enumerate(positions) if n % 3)
+        whole = self.run(positions, 0, has_gradients)
+        again = self.run(positions, 1, has_gradients) if self.is_random else whole
+        results = [self.run(part, seed, has_gradients) for seed, part in enumerate(parts, 2)]
+        return _Comparison(whole, again, results, parts, _tolerance(self._module, whole))
+
+    def run(self, positions: Positions, seed: int, has_gradients: bool = False) -> _Pass:
+        try:
+            return self._run(positions, seed, has_gradients)
+        except Exception as error:
+            raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
+
+    def _run(self, positions: Positions, seed: int, has_gradients: bool) -> _Pass:
         all_rows = self._arguments.rows
         with seeded(self._generators, seed), without_trace(self._module) as changes:
             states = [generator.get_state() for generator in self._generators]
@@ -192,9 +204,11 @@ class _Passes:
             outputs = flatten(result)[0]
             scalars = {n: t for n, t in enumerate(outputs) if torch.is_tensor(t) and not t.dim()}
             losses: dict[int, Any] = {n: t for n, t in scalars.items() if t.requires_grad}
-            # A model that returns its loss is trained by it, and its other outputs may be huge.
-            losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
-            gradients = self._gradients(losses)
+            gradients = {}
+            if has_gradients:
+                # A model that returns its loss is trained by it, and its other outputs may be huge.
+                losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
+                gradients = self._gradients(losses)
         weights = {
             n: weight_of(self.divisors.setdefault(n, LossDivisors()), t, len(positions), all_rows)
             for n, t in scalars.items()

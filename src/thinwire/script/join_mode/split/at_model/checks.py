@@ -9,10 +9,12 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from thinwire.base.heap import Wrapper
 from thinwire.base.private_apis.module_calls import Call
 from thinwire.base.private_apis.torch import is_transformed
 from thinwire.base.system import REAL
 from thinwire.coordination.plans.cut import Cut
+from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.join_mode.split.at_model.check import (
     Layout,
     NotAdditive,
@@ -113,5 +115,8 @@ def _is_checkable(module: nn.Module, arguments: Arguments) -> bool:
     params = [*module.parameters()]
     tensors = filter(torch.is_tensor, (*params, *arguments.leaves))
     if any(map(nn.parameter.is_lazy, params)) or any(map(is_transformed, tensors)):
+        return False
+    # FSDP and DDP would take the check's passes for the script's.
+    if any(map(is_sharded, params)) or any(isinstance(m, Wrapper) for m in module.modules()):
         return False
     return any(p.requires_grad for p in params)

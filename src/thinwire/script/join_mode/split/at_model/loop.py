@@ -39,6 +39,9 @@ REDUCTIONS = frozenset((
 """These combine the samples, unless they are given a dimension other than the first."""
 MIXTURES = frozenset(("bincount", "unique", "histc", "cov", "corrcoef", "cdist", "pdist"))
 """These always combine the samples."""
+_SUMMARIES = REDUCTIONS | MIXTURES | {"Counter"}
+_TOTALS = ("sum", "total", "count")
+"""The usual attributes of a meter that grow with its samples."""
 _LOSS_FUNCTION = re.compile(r"(?i)loss|criteri|entropy|kl_div|objective")
 _TIME = re.compile(r"(?i)time|elapsed|second|duration|\bdt\b|perf_counter|monotonic")
 _SETTINGS = ("dtype", "device", "ndim", "is_cuda")
@@ -404,6 +407,23 @@ class _Reader:
             limit = Taint.LOSS if has_figure else Taint.RECORD
         if owner < Taint.ROWS and given > limit and taint > Taint.LOSS:
             raise self._looks(node, "passes on something of the samples")
+        is_kept = owner < Taint.ROWS and given > Taint.LOSS and isinstance(call.func, ast.Attribute)
+        if is_kept and self._is_totalled(ast.unparse(call.func).rpartition(".")[0]):
+            raise self._looks(node, "adds up something of the samples")
+
+    def _is_totalled(self, holder: str) -> bool:
+        """Returns whether the function reads the total of a list or a meter, and not its mean."""
+
+        def is_total(node: ast.AST) -> bool:
+            if isinstance(node, ast.Attribute):
+                return node.attr in _TOTALS and ast.unparse(node.value) == holder
+            is_sum = isinstance(node, ast.Call) and _name_of(node.func) in _SUMMARIES
+            return is_sum and holder in map(ast.unparse, ast.iter_child_nodes(node))
+
+        quotients = (n for n in self._nodes if isinstance(n, ast.BinOp) and type(n.op) is ast.Div)
+        means = [(n.left, n.right) for n in quotients if is_total(n.left) and is_total(n.right)]
+        in_means = {side for mean in means for side in mean if isinstance(side, ast.Attribute)}
+        return any(is_total(node) and node not in in_means for node in self._nodes)
 
     # Expressions.
 
@@ -424,6 +444,8 @@ class _Reader:
             return _taint_of_field(self._taint(node.value), str(node.slice.value))
         if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.Is | ast.IsNot | ast.In):
             return Taint.NONE  # Such a test asks for the structure of a batch.
+        if isinstance(node, ast.IfExp):
+            self._test(node.test)
         if isinstance(node, ast.NamedExpr):
             self._bind(node.target, self._taint(node.value))
         if isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp):

@@ -19,9 +19,11 @@ from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.at_model.call import Shares, SplitCall, is_split_output
+from thinwire.script.join_mode.split.at_model.check import Kind
 from thinwire.script.join_mode.split.at_model.checks import CallChecks
 from thinwire.script.join_mode.split.at_model.peers import CallPeers
 from thinwire.script.join_mode.split.at_model.rows import Arguments
+from thinwire.script.join_mode.split.loss_check.checks import LossChecks
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.split.step import Step
@@ -75,6 +77,7 @@ class ModelSplit(Split):
         activity: tells whether the script is training.
         other_parts: exchanges notes with the other machines.
         whole_steps: decides which steps stay whole, so that they can be timed.
+        loss_checks: need not record the calls that are checked here.
         is_trial: whether `thinwire plan` times this machine's rows.
 
     Attributes:
@@ -88,6 +91,7 @@ class ModelSplit(Split):
         activity: Activity,
         other_parts: OtherParts,
         whole_steps: WholeSteps,
+        loss_checks: LossChecks,
         is_trial: bool,
     ) -> None:
         self.why_needed = ""
@@ -95,6 +99,7 @@ class ModelSplit(Split):
         self._step_sampler = step_sampler
         self._activity = activity
         self._whole_steps = whole_steps
+        self._loss_checks = loss_checks
         self._peers = CallPeers(step_sampler, other_parts, is_trial)
         self._watchers: WeakKeyDictionary[nn.Module, AroundCall] = WeakKeyDictionary()
         self._count_steps: Callable[[], int] = int
@@ -134,6 +139,7 @@ class ModelSplit(Split):
     def need(self, reason: str) -> None:
         """Splits at the model from now on. The first reason given is kept."""
         self.why_needed = self.why_needed or reason
+        self._loss_checks.stop()
         for watcher in self._watchers.values():
             watcher.start()
 
@@ -149,6 +155,8 @@ class ModelSplit(Split):
         is_wanted = self.why_needed or self._checks_calls
         if self._peers.depth or not is_wanted or not self._is_training():
             return call(*args, **kwargs)
+        if self._loss_checks.passes_left and not self.why_needed:
+            return self._whole_call(module, call, args, kwargs)
         arguments = Arguments(args, kwargs)
         with self._peers.inside_call():
             if (layout := self.checks.layout_of(module, call, arguments)) is not None:
@@ -160,6 +168,18 @@ class ModelSplit(Split):
                 self._calls.split = [*self._calls.split[-MAX_CALLS:], split]
                 return split.run()
         return call(*args, **kwargs)  # Its submodules may still be split.
+
+    def _whole_call(self, module: nn.Module, call: Call, args: Any, kwargs: Any) -> Any:
+        """Checks and makes a call whose loss is being recorded."""
+        self._loss_checks.record()
+        tape = self._loss_checks.tape
+        with self._peers.inside_call(), tape.paused():
+            layout = self.checks.layout_of(module, call, Arguments(args, kwargs))
+            if layout is not None:
+                outputs = call(*args, **kwargs)
+                tape.add_outputs(outputs, [kind is Kind.SAME for kind in layout.kinds])
+                return outputs
+        return call(*args, **kwargs)
 
     def _is_training(self) -> bool:
         is_plain = current_thread() is main_thread() and not (in_backward() or is_capturing())

@@ -1,0 +1,122 @@
+"""Checks each kind of loss of a training once.
+
+A training's first step is recorded. A loss of another kind that appears later is recorded when it
+appears again. For each backward pass, the calls are `pass_begins` and then `pass_ends`.
+"""
+
+from __future__ import annotations
+
+from threading import current_thread, main_thread
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.base.system import REAL
+from thinwire.script.join_mode.split.loss_check.check import Unchecked, parts_add_up
+from thinwire.script.join_mode.split.loss_check.head import Head
+from thinwire.script.join_mode.split.loss_check.tape import Tape
+from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside
+
+RECORDED_PASSES = 4
+"""The number of backward passes that are recorded in a first step, or to find a loss again."""
+Kind = tuple[str, ...]
+"""The names of the operations that put a loss together from its terms."""
+
+
+class Finding(NamedTuple):
+    """Why a loss may not be computed on a part of a batch.
+
+    Args:
+        reason: for the log.
+        is_certain: False if the loss could not be checked.
+    """
+
+    reason: str
+    is_certain: bool
+
+
+class LossChecks:
+    """Records and checks the losses of one process.
+
+    Attributes:
+        tape: records the script's operations.
+        passes_left: the number of backward passes that are still to be recorded.
+        kinds: the kinds of loss that have appeared, and whether each has been checked.
+        seconds: the time that all checks have taken.
+    """
+
+    def __init__(self) -> None:
+        self.tape = Tape()
+        self.passes_left = RECORDED_PASSES
+        self.kinds: dict[Kind, bool] = {}
+        self.seconds = 0.0
+        self._has_recorded = False
+        self._is_first_step = True
+        self._head: Head | None = None
+
+    def training_begins(self) -> None:
+        """Forgets the losses of the previous training."""
+        self.kinds = {}
+        self.passes_left = RECORDED_PASSES
+        self._is_first_step = True
+
+    def batch_begins(self, samples: int) -> None:
+        """Records the following operations, if a loss is still to be checked."""
+        self.tape.samples = samples
+        self.record()
+
+    def record(self) -> None:
+        """Like `batch_begins`, for a batch that another thread may have loaded."""
+        is_training = current_thread() is main_thread() and torch.is_grad_enabled()
+        if is_training and self.passes_left and self.tape.samples > 1:
+            self._has_recorded = True
+            self.tape.watch.start()
+
+    def pass_begins(self, loss: Tensor, kind: Kind) -> None:
+        """Keeps the head of a loss that is still to be checked."""
+        if kind not in self.kinds:
+            self.kinds[kind] = False
+            if not self._has_recorded:
+                self.passes_left = 1 + RECORDED_PASSES
+        if self._has_recorded and self.kinds.get(kind) is False:
+            self.kinds[kind] = True
+            self._head = self.tape.head_of(loss)
+
+    def pass_ends(self) -> Finding | None:
+        """Checks the pass's loss, now that the model has freed its activations."""
+        head = self._head
+        self._head = None
+        start_time = REAL.monotonic()
+        finding = None if head is None else _check(head, self.tape.samples)
+        self.seconds += REAL.monotonic() - start_time
+        self.passes_left -= 1
+        is_done = not self._is_first_step and all(self.kinds.values())
+        if finding is not None or is_done or not self.passes_left:
+            self.stop()
+        self.record()
+        return finding
+
+    def first_step_ends(self) -> None:
+        """Stops recording, unless a loss of the first step was missed."""
+        self._is_first_step = False
+        if all(self.kinds.values()):
+            self.stop()
+
+    def stop(self) -> None:
+        """Stops recording until a new kind of loss appears."""
+        self.passes_left = 0
+        self._has_recorded = False
+        self._head = None
+        self.tape.clear()
+
+
+def _check(head: Head, samples: int) -> Finding | None:
+    caller = next(frames_outside(TRAINERS), None)
+    place = f" of line {caller.f_lineno} of {caller.f_code.co_filename}" if caller else ""
+    try:
+        if parts_add_up(head, samples):
+            return None
+    except Unchecked as error:
+        return Finding(f"the loss{place} may compare its samples, and {error}", is_certain=False)
+    return Finding(f"the loss{place} compares the samples of a batch with each other", True)

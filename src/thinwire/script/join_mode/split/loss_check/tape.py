@@ -1,0 +1,218 @@
+"""Records the operations between a model's layers and its losses.
+
+A *layer* is any operation that combines a parameter with other tensors. A record begins anew at
+each layer's output, and ends at the next layer, so only the heads of the losses stay in memory.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from thinwire.base import host
+from thinwire.base.private_apis.module_calls import flatten
+from thinwire.base.private_apis.operations import OperationWatch, is_custom_function, is_view
+from thinwire.base.private_apis.torch import is_capturing, is_transformed, untransformed
+from thinwire.script.join_mode.split.graph import Output, is_function_of_weights
+from thinwire.script.join_mode.split.loss_check.head import Head, Operation, Role, Value, results_of
+from thinwire.script.join_mode.split.terms import LossGraph
+
+MAX_ELEMENTS_ON_GPU = 1 << 22
+"""A larger input of a head waits on the host, since the script may need its memory."""
+
+
+class _Operand(NamedTuple):
+    """A tensor as it was before an operation, and its value if it has been recorded."""
+
+    tensor: Tensor
+    role: Role
+    requires_grad: bool
+    value: Value | None = None
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it cannot depend on the samples."""
+        return self.role is Role.WEIGHT or (self.role is Role.DATA and self.tensor.numel() == 1)
+
+
+class Tape:
+    """Records heads while its `watch` is on.
+
+    Attributes:
+        watch: reports the script's operations.
+        samples: the number of samples in the batch.
+    """
+
+    def __init__(self) -> None:
+        self.watch = OperationWatch(self._observe)
+        self.samples = 0
+        self._numbers = count()
+        self._values: Any = WeakIdKeyDictionary()
+
+    def clear(self) -> None:
+        """Stops recording, and forgets all operations."""
+        self.watch.stop()
+        self._values.clear()
+
+    def head_of(self, loss: Tensor) -> Head:
+        """Returns the recorded operations on which a loss depends."""
+        return Head(self._value_of(self._operand(loss)))
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Records nothing within a block."""
+        was_on = self.watch.is_on
+        self.watch.stop()
+        try:
+            yield
+        finally:
+            if was_on:
+                self.watch.start()
+
+    def add_outputs(self, outputs: Any, are_constant: Sequence[bool]) -> None:
+        """Records what a model has returned, if the parts of that call are known to add up.
+
+        Args:
+            outputs: the result of the call.
+            are_constant: for each of its leaves, whether it is independent of the samples.
+        """
+        for output, is_constant in zip(flatten(outputs)[0], are_constant, strict=False):
+            if not isinstance(output, Tensor):
+                continue
+            if output.dim():
+                role = Role.WEIGHT if is_constant else Role.OUTPUT
+            else:
+                role = Role.MEAN if LossGraph(output).is_of_samples else Role.WEIGHT
+            self._begin_at([output], role)
+
+    def _observe(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        leaves, structure = flatten((args, kwargs))
+        # An operation in place may give its operand a gradient, so the operands are read first.
+        operands = [self._operand(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
+        result = function(*args, **kwargs)
+        results = results_of(function, args, result)
+        is_collective = str(getattr(function, "__module__", "")).startswith("torch.distributed")
+        has_source = any(operand.role is not Role.DATA for operand in operands)
+        if has_source and not is_collective and any(map(torch.is_tensor, results)):
+            # A lazy or nested tensor has no shape. What is computed from it counts as unknown.
+            with suppress(RuntimeError, ValueError):
+                self._record(function, leaves, structure, operands, results)
+        return result
+
+    def _record(
+        self,
+        function: Callable[..., Any],
+        leaves: list[Any],
+        structure: Any,
+        operands: Sequence[_Operand],
+        results: list[Any],
+    ) -> None:
+        outputs = [each for each in results if isinstance(each, Tensor)]
+        if all(each.is_constant for each in operands):
+            self._begin_at(outputs, Role.WEIGHT)
+            return
+        has_weight = any(each.role is Role.WEIGHT and each.tensor.numel() > 1 for each in operands)
+        if self._is_layer(function, has_weight, outputs):
+            # A residual stream would otherwise keep the outputs of all its layers.
+            earlier = [each.tensor for each in operands if each.role is Role.RESULT]
+            self._begin_at([*earlier, *outputs], Role.OUTPUT)
+            return
+        values = {id(each.tensor): self._value_of(each) for each in operands}
+        device = operands[0].tensor.device.type
+        casts = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)  # type: ignore[attr-defined, unused-ignore]
+        operation = Operation(
+            number=next(self._numbers),
+            function=function,
+            leaves=[values.get(id(leaf), leaf) for leaf in leaves],
+            structure=structure,
+            has_grad=torch.is_grad_enabled(),
+            autocast=(device, torch.get_autocast_dtype(device)) if casts else None,
+        )
+        self._add_results(operation, values, results)
+
+    def _is_layer(
+        self, function: Callable[..., Any], has_weight: bool, outputs: Sequence[Tensor]
+    ) -> bool:
+        """Returns whether an operation belongs to a model, and so is not repeated."""
+        if function is inspect.unwrap(torch.autograd.grad):
+            return True
+        if outputs[0].is_leaf and outputs[0].requires_grad:  # A new graph begins.
+            return True
+        # A custom function may run layers, or communicate. A fused loss returns no matrix.
+        if is_custom_function(function):
+            return outputs[0].dim() > 1
+        return has_weight and (outputs[0].dim() > 1 or outputs[0].shape == (self.samples,))
+
+    def _begin_at(self, tensors: Sequence[Tensor], role: Role) -> None:
+        for tensor in tensors:
+            if not isinstance(tensor, nn.Parameter):
+                self._values[tensor] = _input(tensor, role)
+
+    def _add_results(
+        self, operation: Operation, values: Mapping[int, Value], results: Sequence[Any]
+    ) -> None:
+        """Records an operation's results. `values` has its operands, by their tensors' IDs."""
+        for index, tensor in enumerate(results):
+            if not isinstance(tensor, Tensor):
+                continue
+            value = Value(Role.RESULT, (*tensor.shape,), tensor.device, tensor.requires_grad)
+            value.operation = operation
+            value.index = index
+            if id(tensor) in values:
+                value.writes = values[id(tensor)].writes
+                value.writes.append(operation)
+            elif is_view(tensor):
+                value.writes = operation.operands[0].writes
+            self._values[tensor] = value
+
+    def _operand(self, tensor: Tensor) -> _Operand:
+        requires_grad = tensor.requires_grad
+        if isinstance(tensor, nn.Parameter):
+            return _Operand(tensor, Role.WEIGHT, requires_grad)
+        value: Value | None = self._values.get(tensor)
+        # A tensor that has gained a gradient since it was recorded has been changed out of sight.
+        if value is not None and value.requires_grad >= requires_grad:
+            return _Operand(tensor, value.role, requires_grad, value)
+        if not requires_grad:
+            role = Role.DATA
+        elif tensor.is_leaf and (is_transformed(tensor) or not tensor.dim()):
+            role = Role.WEIGHT
+        else:
+            role = Role.OUTPUT if tensor.dim() > 1 else Role.UNKNOWN
+        return _Operand(tensor, role, requires_grad)
+
+    def _value_of(self, operand: _Operand) -> Value:
+        """Returns the value of an operand of a recorded operation."""
+        tensor = operand.tensor
+        value = operand.value
+        if value is None:
+            value = _input(tensor, operand.role)
+            value.requires_grad = operand.requires_grad
+            if operand.role is not Role.WEIGHT:
+                self._values[tensor] = value
+        content = value.content
+        is_large = content is not None and content.numel() > MAX_ELEMENTS_ON_GPU
+        if content is not None and is_large and not (content.is_cpu or is_capturing()):
+            value.content = content.to(host.CPU)
+        return value
+
+
+def _input(tensor: Tensor, role: Role) -> Value:
+    node = tensor.grad_fn
+    # The difference between a weight and its pretrained value, for example, has no rows.
+    if role is Role.OUTPUT and node is not None and not is_transformed(tensor):
+        is_of_weights = is_function_of_weights(Output(node, tensor.output_nr))
+        role = Role.WEIGHT if is_of_weights else role
+    content = untransformed(Tensor.detach(tensor))
+    if isinstance(tensor, nn.Parameter):
+        content = content.clone()  # A sharded model frees the memory of its parameters.
+    return Value(role, (*tensor.shape,), tensor.device, tensor.requires_grad, content)
