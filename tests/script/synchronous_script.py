@@ -66,7 +66,8 @@ def loss_of(module, batch):
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
     scores = module(batch[0])
     if looks:
-        print("hits", (scores.argmax(1) == batch[1]).sum().item(), flush=True)
+        hits = (scores.argmax(1) == batch[1]).sum().item()
+        print(f"hits {hits}", flush=True)
     return cross_entropy(scores, batch[1])
 
 

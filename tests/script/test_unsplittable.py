@@ -34,8 +34,7 @@ schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
 
 def loss_of(rows):
     seen.append(rows.tolist())
-    y = wrapped(x[rows])
-    return (y @ y.T if kind == "pairs" else y).square().mean()
+    return wrapped(x[rows]).square().mean()
 
 for rows in loader:
     optimizer.zero_grad()
@@ -57,7 +56,7 @@ COMPARES = r"the loss of line \d+ of \S*train.py compares the samples"
     [
         (PYTHON, "centered", COMPARES),
         (PYTHON, "BatchNorm", "BatchNorm"),
-        pytest.param(TWO_RANKS, "pairs", COMPARES, marks=exhaustive),
+        pytest.param(TWO_RANKS, "centered", COMPARES, marks=exhaustive),
     ],
 )
 def test_machines_that_start_together_train_as_one(run, python, kind, why) -> None:  # noqa: F811

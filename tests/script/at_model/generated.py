@@ -7,7 +7,7 @@ from textwrap import indent
 from typing import NamedTuple
 
 HEAD = """
-import collections, json, sys
+import collections, json, os, sys
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -15,7 +15,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 BATCH, SIZE, EPOCHS = {batch}, {size}, 3
-torch.manual_seed({seed})
+rank = int(os.environ.get("RANK", 0))
+torch.manual_seed({seed} + rank)
 inputs = torch.randn(SIZE, 10)
 labels = (inputs @ torch.randn(10, 5) + torch.randn(SIZE, 5)).argmax(1)
 dataset = TensorDataset(torch.arange(SIZE), inputs, labels)
@@ -64,6 +65,10 @@ def endless(loader):
 
 model, extra = Net(), nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 5))
 both = nn.ModuleList([model, extra]) if {has_extra} else model
+last_layer = model.last
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    model, extra = map(nn.parallel.DistributedDataParallel, (model, extra))
 first = nn.utils.parameters_to_vector(both.parameters()).detach()
 optimizer = torch.optim.SGD(both.parameters(), 0.05, momentum=0.5)
 loader = DataLoader(dataset, BATCH, shuffle={shuffles}, generator=torch.Generator().manual_seed(1))
@@ -76,7 +81,9 @@ moved = nn.utils.parameters_to_vector(both.parameters()).detach() - first
 kept = [*soft.flatten().tolist(), *hardness.tolist(), *queue.flatten().tolist(), *prior.tolist()]
 kept += [history.get(n, 0) for n in range(SIZE)] + [counter[n] for n in range(5)]
 found = dict(last=last.tolist(), move=moved.norm().item(), kept=kept, rows=sum(rows))
-json.dump(found, open(sys.argv[1] + ".json", "w"))
+json.dump(found, open(sys.argv[1] + "-" * rank + ".json", "w"))
+if "RANK" in os.environ:
+    torch.distributed.destroy_process_group()
 """
 SOURCES = {
     "a loader": ["for index, (ids, x, y) in enumerate(loader):"],
@@ -102,7 +109,7 @@ CALLS = {
     "two calls": ["out = model(x) + model(-x)", "loss = F.cross_entropy(out, y)"],
     "weights afterwards": [
         "out = model(x)",
-        "loss = F.cross_entropy(out + F.linear(out, model.last.weight[:, :5]), y)",
+        "loss = F.cross_entropy(out + F.linear(out, last_layer.weight[:, :5]), y)",
     ],
 }
 COUPLINGS = {
@@ -179,6 +186,7 @@ class Script(NamedTuple):
     window: int = 1
     batch: int = 16
     is_in_function: bool = False
+    ranks: int = 1
 
     @property
     def text(self) -> str:
@@ -199,7 +207,7 @@ class Script(NamedTuple):
             "total, values, matrix, meter = 0, [], np.zeros((5, 5)), Meter()",
             "rows.clear()",
             _block(head, step),
-            f"print('figure', float({figure}))",
+            f"rank or print('figure', float({figure}))",
         ]
         lines = [
             "seen = 0",
@@ -243,4 +251,5 @@ def script_of(seed: int) -> Script:
         window=draw.choice([1, 1, 2, 3]),
         batch=draw.choice([10, 16, 24]),
         is_in_function=draw.random() < 0.5,
+        ranks=2 if draw.random() < 0.1 else 1,
     )

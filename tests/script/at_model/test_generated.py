@@ -19,7 +19,7 @@ TOLERANCE = 0.005
 def splits(script: Script, run) -> bool:  # noqa: F811
     """Compares two machines with one, and returns whether they have shared the last epoch."""
     Path("train.py").write_text(script.text)
-    run.command = lambda name: [*forked.script(), "train.py", name]
+    run.command = lambda name: [*forked.script(ranks=script.ranks), "train.py", name]
     options = "--speed 1 --min-bits 16"
     outputs, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
     printed = subprocess.check_output(run.command("alone"), text=True)

@@ -23,8 +23,8 @@ def hits_in(output):
     return [int(hits) for hits in re.findall(r"hits (\d+)", output)]
 
 
-@pytest.mark.in_ci("plain")
-@pytest.mark.parametrize("style", ["plain", "by_hand", "accelerate"])
+@pytest.mark.in_ci("plain", "ranks")
+@pytest.mark.parametrize("style", ["plain", "by_hand", "accelerate", "ranks"])
 def test_unequal_machines_print_the_figures_of_one(looking, style):
     looking.style = style
     outputs, logs = looking.together("--speed 2", "--speed 1")
@@ -32,16 +32,20 @@ def test_unequal_machines_print_the_figures_of_one(looking, style):
     assert warnings_in(logs) == set(), logs
     assert looking.distance(0, 1) < 0.02
     alone = hits_in(subprocess.check_output(looking.command("alone"), text=True))
-    assert hits_in(outputs[0]) == pytest.approx(alone, abs=1)
+    order = sorted if style == "ranks" else list  # The ranks print in any order.
+    assert order(hits_in(outputs[0])) == pytest.approx(order(alone), abs=1)
 
 
-def test_a_death_costs_no_samples(looking):
+@pytest.mark.in_ci("plain")
+@pytest.mark.parametrize("style", ["plain", "ranks"])
+def test_a_death_costs_no_samples(looking, style):
+    looking.style = style
     looking.monkeypatch.setenv("MEET", "2")
     looking.steps = 24
     Path("held").touch()
     first = looking.listen("--machines 2 --speed 1")
     second = looking.join("--speed 1")
-    for _ in range(8):
+    for _ in range(16 if style == "ranks" else 8):
         line_with("hits", second.stdout)
     kill_group(second.pid)
     Path("held").unlink()
@@ -60,13 +64,17 @@ def test_a_batch_that_one_machine_skips_leaves_one_model(looking):
 @pytest.mark.parametrize(
     ("option", "warning"), [("", "whole-steps"), ("--batch split", "inexact-split")]
 )
-def test_several_ranks_see_parts_only_if_the_user_accepts_that(looking, option, warning):
-    looking.style = "ranks"
-    looking.steps = 12
-    _, logs = looking.together(f"--speed 1 {option}", f"--speed 1 {option}")
+def test_a_loop_sees_parts_only_if_the_user_accepts_that(looking, option, warning):
+    script = Path("train.py")
+    hook = "model[0].register_forward_hook(lambda *_: None)\nlooks ="
+    script.write_text(script.read_text().replace("looks =", hook))
+    looking.style = "logs_a_norm"
+    looking.steps = 6
+    outputs, logs = looking.together(f"--speed 1 {option}", f"--speed 1 {option}")
     assert warning in warnings_in(logs), logs
     assert re.search(r"line \d+ of \S*train.py passes on", " ".join(logs[0].split())), logs
-    assert looking.distance(0, 1) < 0.02
+    assert re.findall(r"computed (\d+)", outputs[0])[-1] == ("12" if option else "24")
+    assert looking.distance(0) < 0.02
 
 
 DETECTOR = """

@@ -180,7 +180,7 @@ class JoinedWorld(World):
 
     def _watch_calls(self, models: Sequence[nn.Module]) -> None:
         splitter = self._data.splitter
-        if self._data.division.wants_split and splitter.policy.checks_calls:
+        if self._data.division.wants_split and splitter.policy.can_split_at_model:
             inner = (m.module if isinstance(m, Wrapper) else m for m in models)
             splitter.at_model.watch(inner, self.optimizer_registry.script_steps)
 

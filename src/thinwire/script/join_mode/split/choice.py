@@ -50,6 +50,7 @@ class _Training:
         in_loader: the split in the loader, which learns the divisors of the training's loss.
         modules: the properties of the script's modules; None until they are needed.
         doubt: why the loss could not be checked; "" if it could.
+        sees_parts: whether the user has accepted parts, since the calls cannot be split.
         keeps_batches: whether loaders yield whole batches, although they could be cut.
         one_machine: the cut of a run that leaves its steps to one machine; otherwise None.
     """
@@ -58,6 +59,7 @@ class _Training:
         self.in_loader = LoaderSplit(activity, other_parts)
         self.modules: Modules | None = None
         self.doubt = ""
+        self.sees_parts = False
         self.keeps_batches = False
         self.one_machine: Cut | None = None
 
@@ -207,7 +209,8 @@ class SplitChoice:
             if stack not in self._why_loops_look:
                 self._why_loops_look[stack] = why_loop_looks(has_whole_batches=not cuts_samples)
             self._why_looks = self._why_loops_look[stack]
-        if self._why_looks and cuts_samples and self._policy.can_split_at_model:
+        may_split = self._policy.can_split_at_model and not self.training.sees_parts
+        if self._why_looks and cuts_samples and may_split:
             self._at_model.need(self._why_looks)
 
     def announce(self, cut: Cut) -> None:
@@ -222,7 +225,7 @@ class SplitChoice:
                 self.log.split_at_model(cut, at_model.why_needed)
         elif self.applies(cut):
             if self._why_looks:
-                self._cannot_split_at_model(self._why_looks, "a machine has several ranks")
+                self._cannot_split_at_model(self._why_looks, "its micro-batches are divided")
             if self.applies(cut):
                 self.log.split(cut)
 
@@ -309,6 +312,7 @@ class SplitChoice:
         if only_looks and (
             self._policy.accepts_parts if is_doubt else not self._policy.must_be_exact
         ):
+            self.training.sees_parts = True
             self.log.sees_parts(why_needed)
             return
         is_explained = (refusal and refusal.reason == why_needed) or not self._policy.is_synchronous

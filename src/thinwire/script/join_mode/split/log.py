@@ -45,13 +45,14 @@ class SplitLog:
 
     def split_at_model(self, cut: Cut, reason: str) -> None:
         """Logs that the model's calls are divided, and why."""
-        if cut not in self._logged_cuts:
+        if cut not in self._logged_cuts and is_first_rank():
             self._logged_cuts.add(cut)
             routine(AT_MODEL, cut.items, reason)
 
     def unsplit_calls(self, reason: str) -> None:
         """Logs why the model's calls are not divided."""
-        LOG.info("the calls of the model cannot be split, since %s", reason)
+        if is_first_rank():
+            LOG.info("the calls of the model cannot be split, since %s", reason)
 
     def sees_parts(self, reason: str) -> None:
         """Warns of a loop that looks at its batch, and that the user lets see only a part."""

@@ -58,13 +58,14 @@ class OtherParts:
 
     def swap(self, note: bytes) -> Mapping[int, Bytes]:
         """Sends a note of any content. Returns that of each machine which has sent one."""
-        return self._swap_bytes(note) if self.group and self._swap_bytes else {}
+        return self._swap_bytes(note) if self._swap_bytes else {}
 
     def close(self) -> None:
         """Disables queries."""
         self.group = ()
         self.is_open = False
         self.losses = "none"
+        self._swap_bytes = None
 
     def rows(self, topic: str, numbers: Sequence[float], fraction: float) -> list[list[float]]:
         """Returns a row of numbers for each part of the step; [] if they cannot be obtained.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from thinwire.script.join_mode.requested import JoinRequest
-from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
+from thinwire.script.join_mode.watch.roles import LoaderRole
 
 
 @dataclass
@@ -54,14 +54,9 @@ class SplitPolicy:
         return self.machines if self.may_shard else 2
 
     @property
-    def checks_calls(self) -> bool:
-        """Whether the first step checks that the parts of a model's calls add up."""
-        return self.is_synchronous and not self.may_shard
-
-    @property
     def can_split_at_model(self) -> bool:
-        """Whether the machines could exchange a model's outputs. Only a first rank has a link."""
-        return self.is_synchronous and not self.may_shard and local_ranks() == 1
+        """Whether the machines could exchange a model's outputs."""
+        return self.is_synchronous and not self.may_shard
 
     @property
     def must_be_exact(self) -> bool:

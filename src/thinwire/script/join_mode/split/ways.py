@@ -59,14 +59,19 @@ class Split:
         """
         return UNWEIGHTED
 
-    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> None:
+    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> bool:
         """Adds the parts of machines that have left to a mean gradient, if that is possible.
 
         Args:
             counted: the machines whose gradients are in the mean.
             params: the weights that have the mean.
             scale: the factor by which the gradients were unscaled since the backward pass.
+
+        Returns:
+            Whether the ranks of this machine must average their gradients again. All of them get
+            the same answer.
         """
+        return False
 
     def why_unequal(self, losses: Sequence[float]) -> str:
         """Is told each machine's loss. Returns why they cannot share steps; "" if they can."""
@@ -117,9 +122,10 @@ class WindowSplit(Split):
         self.window = OpenWindow(passes)
         return self.window
 
-    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> None:
+    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> bool:
         if len(counted) == 1:  # Further passes in a group would need another exchange.
             self.window.others_have_left()
+        return False
 
 
 class LoaderSplit(Split):

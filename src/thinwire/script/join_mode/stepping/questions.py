@@ -2,7 +2,7 @@
 
 With local steps, each query adds a round trip to the step, so it is made only for a script that
 makes decisions based on its training loss. With synchronous steps, a machine with several ranks
-also queries the divisors of the loss.
+also queries the divisors of the loss, or the outputs of a step that is split at the model.
 
 A *part* is one machine's portion of a split step. Each query is an all-gather of *notes*, which are
 short lists of numbers, through the run's store.
@@ -24,6 +24,7 @@ from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
+from thinwire.script.join_mode.split.other_parts import WayOfLosses
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
@@ -58,6 +59,7 @@ class RankQuestions:
         began_at = registry.data.splitter.training.began_at
         self._part_start_times = deque([began_at or REAL.monotonic()], maxlen=2)
         self._has_logged = False
+        self._step_of_outputs: Turn | None = None
 
     def part_begins(self) -> None:
         """Runs before the script gets a part for which it may query the other machines."""
@@ -67,7 +69,8 @@ class RankQuestions:
         has_others = len(plan.members) > 1 and not self._data.step_sampler.skims
         self._active_machines = plan.active_machines
         group = (*plan.active_machines, plan.members) if has_others else ()
-        splitter.other_parts.follow(group, self._swap, "by notes" if splitter.decision else "none")
+        losses: WayOfLosses = "by notes" if splitter.decision else "none"
+        splitter.other_parts.follow(group, self._swap, losses, self._swap_bytes)
         if splitter.other_parts.shares_losses and not (self._has_logged or own_ranks()[0]):
             self._has_logged = True
             LOG.info(DECIDES_BY_LOSS, splitter.decision)
@@ -88,17 +91,26 @@ class RankQuestions:
 
     def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         """Sends this rank's numbers on a topic, waits for the other parts, and returns the rows."""
-        step = Turn(max(self._registry.numbers, default=0), self._registry.script_steps())
+        return self._notes.swap(self._step(), topic, numbers, self._all_gather)
+
+    def _swap_bytes(self, note: bytes) -> dict[int, bytes]:
+        """Sends this rank's outputs of a model, and returns those of the other machines."""
+        # A script without a loader has no parts, so its first note stands for the step's start.
+        if (step := self._step()) != self._step_of_outputs:
+            self._step_of_outputs = step
+            self.part_begins()
+        return self._all_gather(note) if self._data.splitter.other_parts.group else {}
+
+    def _step(self) -> Turn:
+        return Turn(max(self._registry.numbers, default=0), self._registry.script_steps())
+
+    def _all_gather(self, note: bytes) -> dict[int, bytes]:
         start_time = REAL.monotonic()
         # A slower machine also evaluates and saves for longer.
         timeout = MIN_TIMEOUT + 2 * (start_time - self._part_start_times[0])
-
-        def carrier(note: bytes) -> dict[int, bytes]:
-            gathering = self._folder.all_gather(step, self._active_machines, note, timeout)
-            return self._driver.drive(unless_stopped(gathering)) or {}
-
-        rows = self._notes.swap(step, topic, numbers, carrier)
+        gathering = self._folder.all_gather(self._step(), self._active_machines, note, timeout)
+        notes = self._driver.drive(unless_stopped(gathering)) or {}
         self._stepping.leave_out(REAL.monotonic() - start_time)
         if self._folder.missed and own_ranks()[0] == 0:
             warn_once("machines-differ", LOSS_NOT_RECEIVED % min(self._folder.missed))
-        return rows
+        return notes

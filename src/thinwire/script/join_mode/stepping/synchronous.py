@@ -86,6 +86,8 @@ class SynchronousStepping(Stepping):
         why_alone = reason and NEEDS_LOCAL_STEPS.format(reason)
         self.session.stop_splitting(why_alone or self._watch.why_not_additive(optimizer))
         self.session.add(steps.trained)
+        if self._questions is not None and self._data.splitter.choice.splits_at_model:
+            self._questions.part_begins()
 
     def _new_session(
         self, optimizer: Optimizer, number: int, models: list[nn.Module]

@@ -62,6 +62,7 @@ class _Result(NamedTuple):
             weighted accordingly.
         furthest: the `BatchLabel` of the furthest batch if the exchange was void; otherwise empty.
         missed: the number of steps that the other machines have taken, and this machine has not.
+        counted: the machines whose parts are in the mean, if the step is split at the model.
     """
 
     missing: Sequence[int] = ()
@@ -72,6 +73,7 @@ class _Result(NamedTuple):
     terms_differ: bool = False
     furthest: Sequence[Any] = ()
     missed: int = 0
+    counted: Sequence[int] = ()
 
 
 class Exchanges:
@@ -170,7 +172,16 @@ class Exchanges:
             statistics = gradient.statistics if result.has_statistics else []
             grads = [p.grad for p in gradient.params if p.grad is not None]
             self._ranks.broadcast([*grads, *statistics])
+        if result.counted:
+            self.complete_mean(local.trained, local.optimizer, result.counted)
         return result
+
+    def complete_mean(self, trained: Trained, optimizer: Optimizer, counted: Sequence[int]) -> None:
+        """Adds the parts of machines that are gone to the mean gradient of the others."""
+        params = training_in(optimizer)
+        scale = self._replica.removed_scale(trained)
+        if self._choice.split.complete_mean(counted, params, scale):
+            self._ranks.average_gradients(params)
 
     def _reduce(self, stepper: Stepper, local: LocalGradient, gradient: Gradient) -> _Result | None:
         """Gives the first rank the mean gradient. Returns None if the other machines are gone."""
@@ -190,8 +201,9 @@ class Exchanges:
         if frames.is_void:
             return _Result(furthest=self._drops.furthest_in(frames, gradient.step))
         local.losses.write(frames.mean_of_losses())
+        counted: Sequence[int] = ()
         if self._choice.splits_at_model and not reduced.is_skipped:
-            self._complete_mean(stepper, local, frames)
+            counted = self._compare_parts(stepper, frames)
         return _Result(
             missing=frames.missing(),
             rates=_step_learning_rates(frames),
@@ -200,18 +212,17 @@ class Exchanges:
             is_together=check_same_batch(frames),
             terms_differ=not frames.have_same_label and _have_different_terms(frames),
             missed=frames.missed_steps().get(stepper.manager.member.machine, 0),
+            counted=counted,
         )
 
-    def _complete_mean(self, stepper: Stepper, local: LocalGradient, frames: Frames) -> None:
-        """Adds the parts of machines that are gone, and checks that all had the same loss."""
+    def _compare_parts(self, stepper: Stepper, frames: Frames) -> Sequence[int]:
+        """Checks that all parts had the same loss. Returns their machines; () for a whole step."""
         infos = [frames.infos[machine] for machine in frames.counted]
         if any(info.is_whole for info in infos):
-            return
-        split = self._choice.split
-        scale = self._replica.removed_scale(local.trained)
-        split.complete_mean(frames.counted, training_in(local.optimizer), scale)
+            return ()
         losses = [info.losses[0][1] for info in infos if info.losses and not info.is_scaled]
-        stepper.manager.member.stop_splitting(split.why_unequal(losses))
+        stepper.manager.member.stop_splitting(self._choice.split.why_unequal(losses))
+        return [*frames.counted]
 
     def _checksum_of_data(self) -> int:
         latest_sweep = self._sweeps.latest_training_sweep()

@@ -25,7 +25,8 @@ class GroupNotes:
         """Tells `OtherParts` which machines take part in the next step."""
         group = self._stepper.manager.member.group
         members = (group.view.group, group.view.token, *group.members) if group else ()
-        self._other_parts.follow(members, self._swap_numbers, swap_bytes=self._swap_bytes)
+        swap_bytes = self._swap_bytes if group else None
+        self._other_parts.follow(members, self._swap_numbers, swap_bytes=swap_bytes)
 
     def _swap_numbers(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         if (group := self._stepper.manager.group) is None:

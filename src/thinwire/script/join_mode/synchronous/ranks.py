@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base.private_apis.torch import default_store
@@ -125,6 +127,18 @@ class Ranks:
     def broadcast(self, tensors: Iterable[Tensor]) -> None:
         """Overwrites some tensors with the first rank's."""
         broadcast_tensors(tensors, self._device)
+
+    def average_gradients(self, params: Sequence[Tensor]) -> None:
+        """Gives all ranks the mean of their gradients, which they have changed after DDP's."""
+        if self.size == 1:
+            return
+        counts = torch.tensor([int(p.grad is not None) for p in params], device=self._device)
+        dist.all_reduce(counts)
+        for p in compress(params, counts.tolist()):
+            p.grad = torch.zeros_like(p) if p.grad is None else p.grad
+            mean = (p.grad / self.size).to(self._device).contiguous()
+            dist.all_reduce(mean)
+            p.grad.copy_(mean)
 
     def from_first_rank(self, entries: dict[str, Any]) -> dict[str, Any]:
         """Returns the first rank's entries of a training state."""

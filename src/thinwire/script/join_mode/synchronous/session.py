@@ -211,9 +211,7 @@ class SyncSession:
         else:
             self._train_alone(trained, optimizer, step)
         if outcome is None and total.fraction < 1 and not self._data.splitter.policy.is_trial:
-            split = self._data.splitter.choice.split
-            scale = self.replica.removed_scale(trained)
-            split.complete_mean([self._data.machine], training_in(optimizer), scale)
+            self._exchanges.complete_mean(trained, optimizer, [self._data.machine])
         meetings.step_is_trained()
         if self._notes is not None:
             self._notes.follow_group()

@@ -223,20 +223,21 @@ class ModelSplit(Split):
         cut = self.checks.cut
         return [self._part or StepPart(1.0, cut.items if cut else 1)]
 
-    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> None:
+    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> bool:
         calls = self._calls
         cut = self.checks.cut
-        if calls is None or cut is None or not calls.have_same_inputs:
-            return
+        if calls is None or cut is None:
+            return False
         active = {*calls.plan.active_machines}
         if active <= {*counted} or active.isdisjoint(counted):
-            return
+            return False
         present = math.fsum(_fraction_of(m, calls.plan, cut) for m in active & {*counted})
         # The mean has each counted machine's sum over its rows, divided by `present`.
         factors = dict.fromkeys(calls.plan.active_machines, 1 / scale)
         factors |= dict.fromkeys(counted, (1 - 1 / present) / scale)
-        for call in calls.split:
+        for call in calls.split if calls.have_same_inputs else ():
             call.add_gradients(factors, params)
+        return True
 
     def why_unequal(self, losses: Sequence[float]) -> str:
         if self._calls is None or not self._calls.have_same_inputs:
