@@ -43,7 +43,7 @@ class _Rows(NamedTuple):
     of_part: Sequence[Tensor]
 
 
-class _Pass(NamedTuple):
+class _Repeat(NamedTuple):
     """The gradient for each input that has rows, and the divisor of each term of the loss."""
 
     gradients: dict[Value, Tensor]
@@ -64,7 +64,7 @@ def parts_add_up(head: Head, samples: int) -> bool:
     states = host_states()
     try:
         with outside_transforms(), torch.enable_grad():
-            return _Passes(head, rows, samples).add_up()
+            return _Repeats(head, rows, samples).add_up()
     except Exception as error:
         raise Unchecked(f"it fails for other outputs ({type(error).__name__})") from error
     finally:
@@ -114,14 +114,13 @@ def _distant_parts(length: int) -> list[Tensor]:
     return [indices[:quarter], indices[length - quarter :]]
 
 
-class _Passes:
+class _Repeats:
     """Runs a head forward and backward, with other values in some parts."""
 
     def __init__(self, head: Head, rows: dict[Value, _Rows], samples: int) -> None:
         self._head = head
         self._rows = rows
         self._samples = samples
-        self._devices = {value.device for value in head.inputs}
         self._tolerance = MIN_TOLERANCE
         self._seed_of_loss: Tensor | None = None
 
@@ -140,7 +139,7 @@ class _Passes:
         tolerance = max(DIVISOR_TOLERANCE, self._tolerance)
         return all(math.isclose(a + b, c + d, rel_tol=tolerance) for a, b, c, d in terms)
 
-    def _is_same(self, value: Value, part: int, whole: _Pass, other: _Pass) -> bool:
+    def _is_same(self, value: Value, part: int, whole: _Repeat, other: _Repeat) -> bool:
         dim, of_part = self._rows[value]
         indices = of_part[part].to(value.device)
         expected = whole.gradients[value].index_select(dim, indices).float()
@@ -149,17 +148,17 @@ class _Passes:
         error = (found - expected).nan_to_num_(0, 0, 0).norm()
         return not error > self._tolerance * expected.nan_to_num_(0, 0, 0).norm()
 
-    def _run(self, changed: Collection[int], whole_divisors: Sequence[float] = ()) -> _Pass:
+    def _run(self, changed: Collection[int], whole_divisors: Sequence[float] = ()) -> _Repeat:
         leaves = {value: self._changed(value, changed) for value in self._rows}
         with_grad = {v: leaf.requires_grad_() for v, leaf in leaves.items() if v.requires_grad}
         with ExitStack() as stack:
-            for device in self._devices:
+            for device in {value.device for value in self._head.inputs}:
                 stack.enter_context(seeded(generators_of(device), 0))
                 if torch.amp.is_autocast_available(device.type):  # type: ignore[attr-defined, unused-ignore]
                     stack.enter_context(torch.autocast(device.type, enabled=False))
             loss = self._head.run({v: _own_input(v, leaves.get(v)) for v in self._head.inputs})
             if loss.grad_fn is None:
-                return _Pass({}, [])
+                return _Repeat({}, [])
             terms = LossGraph(loss).terms
             divisors = [*map(_divisor_of, terms)]
             for term, own, whole in zip(terms, divisors, whole_divisors, strict=False):
@@ -171,7 +170,7 @@ class _Passes:
             grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
             grads = grad(loss, [*with_grad.values()], self._seed_of_loss, materialize_grads=True)
         self._allow_for_rounding(leaf for leaf in leaves.values() if not leaf.is_cpu)
-        return _Pass(dict(zip(with_grad, grads, strict=True)), divisors)
+        return _Repeat(dict(zip(with_grad, grads, strict=True)), divisors)
 
     def _allow_for_rounding(self, tensors: Iterable[Tensor]) -> None:
         """Widens the tolerance, since a factor or the order of a GPU's sums has changed."""
@@ -195,8 +194,8 @@ class _Passes:
             if not rows.is_floating_point():
                 tensor.index_copy_(dim, indices, rows.roll(1, 1))
                 continue
-            with seeded(generators_of(value.device), 2 * position + part):
-                noise = torch.rand_like(rows)
+            generator = torch.Generator(value.device).manual_seed(2 * position + part)
+            noise = torch.empty_like(rows).uniform_(generator=generator)
             # Probabilities and variances stay in their ranges.
             tensor.index_copy_(dim, indices, rows.mul_(1 - strength).add_(noise, alpha=strength))
         return tensor
