@@ -38,6 +38,15 @@ def in_place(out, y):
     return terms.sum()
 
 
+def assigned(out, x):
+    """Like a detector: the outputs choose their targets, whose number then is a constant."""
+    targets = x[:, :4].abs()
+    targets *= out.detach().sigmoid()
+    is_chosen = targets.mul_(2) > targets.mean(1, keepdim=True) * 2
+    count = int(is_chosen.sum())
+    return (out[is_chosen].view(count, 1) * targets[is_chosen].view(count, 1)).sum() / targets.sum()
+
+
 def without_diagonal(out):
     scores = out @ out.T
     scores.diagonal().fill_(-9)
@@ -46,7 +55,7 @@ def without_diagonal(out):
 
 def baseline(model, x):
     with torch.no_grad():
-        return (model(-x).square() - model(x / 0.9).square()).mean().clamp(min=0)
+        return (model(-x) - model(-x)).mean().clamp(min=0)
 
 
 def compiled(function):
@@ -64,6 +73,7 @@ INDEPENDENT = SEPARATE | {
     "confident samples": f"({EACH} * {CONFIDENT}).sum() / {CONFIDENT}.sum()",
     "selected by confidence": f"F.cross_entropy(out[{CONFIDENT}], y[{CONFIDENT}]) + out.mean()",
     "in place": "in_place(out, y)",
+    "assigned targets": "assigned(out, x)",
     "time first": "model(torch.stack([x, -x, 2 * x])).mean(0).square().mean()",
     "flat tokens": "model(x.repeat_interleave(3, 0)).view(-1, 12).logsumexp(1).mean()",
     "nodes": "model(torch.cat([x, x[:1]])).square().mean()",
@@ -87,8 +97,9 @@ TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
     "two views": "without_diagonal(model(torch.cat([x, -x])))",
     "a detached mean": "(out - out.mean().detach()).sigmoid().mean()",
     "a detached divisor": "out.square().mean() / out.std().detach()",
-    "a clamped baseline": "(out - baseline(model, x)).sigmoid().mean()",
+    "a clamped baseline": "(0.1 * (out - baseline(model, x))).sigmoid().mean()",
     "the hardest samples": f"{EACH}.topk(len(y) // 2)[0].mean()",
+    "a mask by the median": f"({EACH} * ({EACH} > {EACH}.median())).mean()",
     "a faint term": "F.cross_entropy(out, y) + 0.01 * out.mean(0).square().sum()",
     "fused": "Fused.apply(out, lambda out: F.cross_entropy(out @ out.T, rows(y)))",
     "compiled": "compiled(lambda out: (out @ out.T).logsumexp(1).mean())(out)",

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -27,8 +27,17 @@ from thinwire.script.join_mode.split.loss_check.head import Head, Role, Value
 from thinwire.script.join_mode.split.terms import LossGraph, Term
 from thinwire.script.join_mode.watch.generators import host_states, set_host_states
 
-MIN_TOLERANCE = 1e-4
+MIN_TOLERANCE = 1e-5
+NOISE_FACTOR = 3.0
+"""A gradient may change this many times as much as between two equal passes on a GPU."""
 DIVISOR_TOLERANCE = 1e-3
+MAX_VALUE = 1e4
+"""A larger value is a mask, or would overflow in float16."""
+MIN_TRIALS = 3
+TRIALS_OF_SMALL_HEAD = 12
+SMALL_HEAD = 1 << 18
+"""A head with at most this many elements in its inputs gets more trials. One trial may miss a
+coupling that only selects samples, since the other values may select the same ones."""
 PARTS = (0, 1)
 
 
@@ -64,7 +73,10 @@ def parts_add_up(head: Head, samples: int) -> bool:
     states = host_states()
     try:
         with outside_transforms(), torch.enable_grad():
-            return _Repeats(head, rows, samples).add_up()
+            # A head may have used the number of elements that a mask selects as a constant.
+            with suppress(RuntimeError, IndexError, ValueError):
+                return _Repeats(head, rows, samples, keeps_choices=False).add_up()
+            return _Repeats(head, rows, samples, keeps_choices=True).add_up()
     except Exception as error:
         raise Unchecked(f"it fails for other outputs ({type(error).__name__})") from error
     finally:
@@ -117,46 +129,68 @@ def _distant_parts(length: int) -> list[Tensor]:
 class _Repeats:
     """Runs a head forward and backward, with other values in some parts."""
 
-    def __init__(self, head: Head, rows: dict[Value, _Rows], samples: int) -> None:
+    def __init__(
+        self, head: Head, rows: dict[Value, _Rows], samples: int, keeps_choices: bool
+    ) -> None:
         self._head = head
+        self._keeps_choices = keeps_choices
         self._rows = rows
         self._samples = samples
+        self._ranges = {value: _range_of(value) for value in rows}
         self._tolerance = MIN_TOLERANCE
         self._seed_of_loss: Tensor | None = None
 
     def add_up(self) -> bool:
         whole = self._run(changed=())
         divisors = []
-        for part in PARTS:
-            other = self._run(changed=[1 - part], whole_divisors=whole.divisors)
+        is_small = sum(math.prod(value.shape) for value in self._head.inputs) <= SMALL_HEAD
+        for trial in range(TRIALS_OF_SMALL_HEAD if is_small else MIN_TRIALS):
+            part = trial % 2
+            other = self._run([1 - part], whole.divisors, draw=trial // 2)
             if not all(self._is_same(value, part, whole, other) for value in whole.gradients):
                 return False
-            divisors.append(other.divisors)
+            divisors += [other.divisors] if trial < len(PARTS) else []
         if divisors == [whole.divisors] * len(PARTS):
             return True
         # A divisor that depends on the outputs, such as a count of sure samples, must be a sum.
         terms = zip(whole.divisors, self._run(changed=PARTS).divisors, *divisors, strict=True)
         tolerance = max(DIVISOR_TOLERANCE, self._tolerance)
-        return all(math.isclose(a + b, c + d, rel_tol=tolerance) for a, b, c, d in terms)
+        return all(
+            # A divisor of 1 may be a guard against an empty part, as in `max(count, 1)`.
+            1 in (a, b, c, d) or not abs(a + b - c - d) > tolerance * abs(a + b)
+            for a, b, c, d in terms
+        )
 
     def _is_same(self, value: Value, part: int, whole: _Repeat, other: _Repeat) -> bool:
         dim, of_part = self._rows[value]
         indices = of_part[part].to(value.device)
         expected = whole.gradients[value].index_select(dim, indices).float()
-        found = other.gradients[value].index_select(dim, indices).float()
-        # An overflow proves nothing.
-        error = (found - expected).nan_to_num_(0, 0, 0).norm()
-        return not error > self._tolerance * expected.nan_to_num_(0, 0, 0).norm()
 
-    def _run(self, changed: Collection[int], whole_divisors: Sequence[float] = ()) -> _Repeat:
-        leaves = {value: self._changed(value, changed) for value in self._rows}
+        def error_of(repeat: _Repeat) -> Tensor:
+            found = repeat.gradients[value].index_select(dim, indices).float()
+            error: Tensor = (
+                (found - expected).nan_to_num_(0, 0, 0).norm()
+            )  # Overflows prove nothing.
+            return error
+
+        excess = error_of(other) - self._tolerance * expected.nan_to_num(0, 0, 0).norm()
+        return bool(excess <= 0 or excess <= NOISE_FACTOR * error_of(self._run(changed=())))
+
+    def _run(
+        self,
+        changed: Collection[int],
+        whole_divisors: Sequence[float] = (),
+        draw: int = 0,
+    ) -> _Repeat:
+        leaves = {value: self._changed(value, changed, draw) for value in self._rows}
         with_grad = {v: leaf.requires_grad_() for v, leaf in leaves.items() if v.requires_grad}
         with ExitStack() as stack:
             for device in {value.device for value in self._head.inputs}:
                 stack.enter_context(seeded(generators_of(device), 0))
                 if torch.amp.is_autocast_available(device.type):  # type: ignore[attr-defined, unused-ignore]
                     stack.enter_context(torch.autocast(device.type, enabled=False))
-            loss = self._head.run({v: _own_input(v, leaves.get(v)) for v in self._head.inputs})
+            inputs = {value: _own_input(value, leaves.get(value)) for value in self._head.inputs}
+            loss = self._head.run(inputs, self._keeps_choices)
             if loss.grad_fn is None:
                 return _Repeat({}, [])
             terms = LossGraph(loss).terms
@@ -169,43 +203,50 @@ class _Repeats:
                 self._seed_of_loss = 1 / loss.data.abs().nan_to_num(1, 1).clamp(min=1)
             grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
             grads = grad(loss, [*with_grad.values()], self._seed_of_loss, materialize_grads=True)
-        self._allow_for_rounding(leaf for leaf in leaves.values() if not leaf.is_cpu)
         return _Repeat(dict(zip(with_grad, grads, strict=True)), divisors)
 
     def _allow_for_rounding(self, tensors: Iterable[Tensor]) -> None:
-        """Widens the tolerance, since a factor or the order of a GPU's sums has changed."""
+        """Widens the tolerance, since the gradients of these tensors get another factor."""
         roundings = (2 * torch.finfo(t.dtype).eps for t in tensors if t.requires_grad)
         self._tolerance = max([self._tolerance, *roundings])
 
-    def _changed(self, value: Value, parts: Collection[int]) -> Tensor:
+    def _changed(self, value: Value, parts: Collection[int], draw: int) -> Tensor:
         """Returns a copy of an input, with other values in some parts."""
         assert value.content is not None
         tensor = value.content.to(value.device)
         tensor = (tensor.expand(self._samples) if value.role is Role.MEAN else tensor).clone()
         dim, of_part = self._rows[value]
-        position = [*self._rows].index(value)
+        seed = len(PARTS) * ([*self._rows].index(value) + draw // 2 * len(self._rows))
         for part in parts:
-            # The parts rank the inputs in opposite orders. So a difference between two inputs moves
-            # in both directions, and a threshold cannot hide it.
-            rank = (position + 1) / (len(self._rows) + 1)
-            strength = 0.2 + 0.6 * (rank if part else 1 - rank)
             indices = of_part[part].to(value.device)
             rows = tensor.index_select(dim, indices)
-            if not rows.is_floating_point():
-                tensor.index_copy_(dim, indices, rows.roll(1, 1))
-                continue
-            generator = torch.Generator(value.device).manual_seed(2 * position + part)
-            noise = torch.empty_like(rows).uniform_(generator=generator)
-            # Probabilities and variances stay in their ranges.
-            tensor.index_copy_(dim, indices, rows.mul_(1 - strength).add_(noise, alpha=strength))
+            if rows.is_floating_point():
+                generator = torch.Generator(value.device).manual_seed(seed + part)
+                low, high = self._ranges[value]
+                rows.uniform_(low, high, generator=generator)
+                if draw % 2:  # A statistic moves the other way, so a threshold cannot hide it.
+                    rows = rows.neg_().add_(low + high).clamp_(low, high)
+            else:
+                rows = rows.roll(1, 1)
+            tensor.index_copy_(dim, indices, rows)
         return tensor
+
+
+def _range_of(value: Value) -> tuple[float, float]:
+    """Returns the bounds of an input's other values, which keep a probability valid."""
+    assert value.content is not None
+    if not value.content.numel():
+        return 0.0, 1.0
+    low, high = map(float, value.content.float().nan_to_num(0, 0, 0).aminmax())
+    return max(min(low, 0.0), -MAX_VALUE), min(max(high, 1.0), MAX_VALUE)
 
 
 def _own_input(value: Value, leaf: Tensor | None) -> Tensor:
     """Returns an input that the head may change in place."""
     assert value.content is not None
     if leaf is None:
-        return value.content.to(value.device, copy=True)
+        is_read_only = value.role is Role.WEIGHT and not value.writes
+        return value.content.to(value.device, copy=not is_read_only)
     if value.role is Role.MEAN:
         return leaf.mean()
     return leaf.clone() if value.writes else leaf

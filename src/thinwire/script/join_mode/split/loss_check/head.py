@@ -32,6 +32,7 @@ class Value:
         role: where it comes from.
         shape, device, requires_grad: those of the tensor.
         content: the tensor without its graph; None for a result.
+        is_copy: whether `content` is a copy, which the script cannot change.
         operation: the operation that has returned a result.
         writes: the operations that have changed it in place. A view shares its base's list.
     """
@@ -41,6 +42,7 @@ class Value:
     device: torch.device
     requires_grad: bool
     content: Tensor | None = None
+    is_copy: bool = False
     operation: Operation | None = None
     index: int = 0
     writes: list[Operation] = field(default_factory=list)
@@ -56,6 +58,8 @@ class Operation:
         leaves, structure: its flattened arguments, with a `Value` in place of each tensor.
         has_grad: whether gradients were enabled.
         autocast: the type of device and the dtype of autocast; None if that was off.
+        choices: the recorded values of the operands that are masks or indices, and results.
+        is_choice: whether all its results are masks or indices.
     """
 
     number: int
@@ -64,6 +68,8 @@ class Operation:
     structure: Any
     has_grad: bool
     autocast: tuple[str, torch.dtype] | None
+    choices: Mapping[Value, Tensor]
+    is_choice: bool
 
     @property
     def operands(self) -> list[Value]:
@@ -119,14 +125,23 @@ class Head:
             if value.operation is not None:
                 self._results.setdefault(value.operation, []).append(value)
 
-    def run(self, inputs: Mapping[Value, Tensor]) -> Tensor:
+    def run(self, inputs: Mapping[Value, Tensor], keeps_choices: bool) -> Tensor:
         """Returns the loss for these inputs, which it may change in place.
+
+        Args:
+            inputs: a tensor for each of `inputs`.
+            keeps_choices: whether masks and indices keep their recorded values, and so all tensors
+                their sizes.
 
         Raises:
             IndexError: recorded indices may not fit a tensor whose size depends on the inputs.
         """
         tensors = {**inputs}
         for operation in self._operations:
+            if keeps_choices and operation.is_choice:
+                continue
+            if keeps_choices:
+                tensors |= {value: t.to(value.device) for value, t in operation.choices.items()}
             _check_indices(operation, tensors)
             results = operation.run(tensors)
             tensors |= {value: results[value.index] for value in self._results.get(operation, ())}

@@ -23,6 +23,7 @@ from thinwire.base.private_apis.torch import is_capturing, is_transformed, untra
 from thinwire.script.join_mode.split.graph import Output, is_function_of_weights
 from thinwire.script.join_mode.split.loss_check.head import Head, Operation, Role, Value, results_of
 from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.watch.roles import local_ranks
 
 MAX_ELEMENTS_ON_GPU = 1 << 22
 """A larger input of a head waits on the host, since the script may need its memory."""
@@ -33,7 +34,6 @@ class _Operand(NamedTuple):
 
     tensor: Tensor
     role: Role
-    requires_grad: bool
     value: Value | None = None
 
     @property
@@ -96,13 +96,17 @@ class Tape:
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         leaves, structure = flatten((args, kwargs))
-        # An operation in place may give its operand a gradient, so the operands are read first.
         operands = [self._operand(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
+        is_collective = str(getattr(function, "__module__", "")).startswith("torch.distributed")
+        if is_collective or all(operand.role is Role.DATA for operand in operands):
+            return function(*args, **kwargs)
+        # The operation may change its operands in place, so they are copied first.
+        if not any(operand.role is Role.WEIGHT for operand in operands):
+            with suppress(RuntimeError):
+                operands = [each._replace(value=self._value_of(each)) for each in operands]
         result = function(*args, **kwargs)
         results = results_of(function, args, result)
-        is_collective = str(getattr(function, "__module__", "")).startswith("torch.distributed")
-        has_source = any(operand.role is not Role.DATA for operand in operands)
-        if has_source and not is_collective and any(map(torch.is_tensor, results)):
+        if any(map(torch.is_tensor, results)):
             # A lazy or nested tensor has no shape. What is computed from it counts as unknown.
             with suppress(RuntimeError, ValueError):
                 self._record(function, leaves, structure, operands, results)
@@ -127,6 +131,8 @@ class Tape:
             self._begin_at([*earlier, *outputs], Role.OUTPUT)
             return
         values = {id(each.tensor): self._value_of(each) for each in operands}
+        is_choice = all(map(_is_discrete, outputs))
+        used = (each.tensor for each in operands if each.role is Role.RESULT and not is_choice)
         device = operands[0].tensor.device.type
         casts = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)  # type: ignore[attr-defined, unused-ignore]
         operation = Operation(
@@ -136,6 +142,8 @@ class Tape:
             structure=structure,
             has_grad=torch.is_grad_enabled(),
             autocast=(device, torch.get_autocast_dtype(device)) if casts else None,
+            choices={values[id(t)]: _copy_of(t) for t in used if _is_discrete(t)},
+            is_choice=is_choice,
         )
         self._add_results(operation, values, results)
 
@@ -175,35 +183,41 @@ class Tape:
             self._values[tensor] = value
 
     def _operand(self, tensor: Tensor) -> _Operand:
-        requires_grad = tensor.requires_grad
         if isinstance(tensor, nn.Parameter):
-            return _Operand(tensor, Role.WEIGHT, requires_grad)
+            return _Operand(tensor, Role.WEIGHT)
         value: Value | None = self._values.get(tensor)
         # A tensor that has gained a gradient since it was recorded has been changed out of sight.
-        if value is not None and value.requires_grad >= requires_grad:
-            return _Operand(tensor, value.role, requires_grad, value)
-        if not requires_grad:
+        if value is not None and value.requires_grad >= tensor.requires_grad:
+            return _Operand(tensor, value.role, value)
+        if not tensor.requires_grad:
             role = Role.DATA
         elif tensor.is_leaf and (is_transformed(tensor) or not tensor.dim()):
             role = Role.WEIGHT
         else:
             role = Role.OUTPUT if tensor.dim() > 1 else Role.UNKNOWN
-        return _Operand(tensor, role, requires_grad)
+        return _Operand(tensor, role)
 
     def _value_of(self, operand: _Operand) -> Value:
         """Returns the value of an operand of a recorded operation."""
-        tensor = operand.tensor
-        value = operand.value
-        if value is None:
-            value = _input(tensor, operand.role)
-            value.requires_grad = operand.requires_grad
-            if operand.role is not Role.WEIGHT:
-                self._values[tensor] = value
-        content = value.content
-        is_large = content is not None and content.numel() > MAX_ELEMENTS_ON_GPU
-        if content is not None and is_large and not (content.is_cpu or is_capturing()):
-            value.content = content.to(host.CPU)
+        value = operand.value or _input(operand.tensor, operand.role)
+        # A weight lasts until the step, unless ranks shard it. It may be too large for a copy.
+        lasts = value.role is Role.WEIGHT and local_ranks() == 1
+        if value.content is not None and not (value.is_copy or lasts):
+            value.content = _copy_of(value.content)
+            value.is_copy = True
+        # Data and weights may change between two uses, without a record.
+        if operand.role not in (Role.DATA, Role.WEIGHT):
+            self._values[operand.tensor] = value
         return value
+
+
+def _is_discrete(tensor: Tensor) -> bool:
+    return not (tensor.is_floating_point() or tensor.is_complex())
+
+
+def _copy_of(tensor: Tensor) -> Tensor:
+    is_large = tensor.numel() > MAX_ELEMENTS_ON_GPU and not is_capturing()
+    return untransformed(tensor.to(host.CPU if is_large else tensor.device, copy=True))
 
 
 def _input(tensor: Tensor, role: Role) -> Value:
@@ -213,6 +227,4 @@ def _input(tensor: Tensor, role: Role) -> Value:
         is_of_weights = is_function_of_weights(Output(node, tensor.output_nr))
         role = Role.WEIGHT if is_of_weights else role
     content = untransformed(Tensor.detach(tensor))
-    if isinstance(tensor, nn.Parameter):
-        content = content.clone()  # A sharded model frees the memory of its parameters.
     return Value(role, (*tensor.shape,), tensor.device, tensor.requires_grad, content)
