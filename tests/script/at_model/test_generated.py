@@ -33,10 +33,14 @@ def splits(script: Script, run) -> bool:  # noqa: F811
     return found["rows"] < 0.7 * alone["rows"]
 
 
-@pytest.mark.in_ci("0", "1", "2", "3")
+@pytest.mark.in_ci("0", "2", "13", "41")
 @pytest.mark.parametrize("seed", range(500))
 def test_a_script_is_split_unless_its_model_couples_the_samples(seed, run, record_property):  # noqa: F811
     script = script_of(seed)
     is_split = splits(script, run)
     record_property("is_split", is_split)
     assert is_split or script.inside, script
+
+
+def test_a_loader_that_proves_late_to_train_has_its_loss_checked(run):  # noqa: F811
+    assert splits(Script(seed=1, source="an iterator", coupling="negatives"), run)

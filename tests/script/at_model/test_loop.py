@@ -49,6 +49,8 @@ KEEPS = [
     "meter.update(loss.item(), len(x)); print(meter.sum / SIZE)",
     "sizes.append(len(x)); rate = schedule(sum(sizes))",
     "labels.extend(y.tolist()); print(Counter(labels))",
+    "total = max(total, out.max().item())",
+    "step % 9 or metric.update(out, y)",
     "targets[y] = out.detach()",
     "predictions.extend(out.argmax(1).tolist())",
     "metric.update(out, y)",

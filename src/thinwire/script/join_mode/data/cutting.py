@@ -53,6 +53,13 @@ class SweepCut:
         if self.cut is None and is_divided and division.is_split(role):
             self._choose()
 
+    def first_batch_is_fetched(self) -> None:
+        """Reads the loop of a sweep that has no cut, since that may be chosen outside the loop."""
+        division = self._data.division
+        may_train = torch.is_grad_enabled() and not self._role.declared
+        if self.cut is None and may_train and division.wants_split:
+            self._choice.read_loop(self._guess.stack)
+
     def _choose(self) -> Cut:
         role = self._role
         cut = self.cut = self._choice.cut_for(role, is_final=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
@@ -407,6 +407,8 @@ class LoaderSweep(Iterator[Any]):
         data.activity.count("fetches")
         if not data.activity.counts.backward and torch.is_grad_enabled():
             data.samples.record_first_batch(batch)
+        if not guess.fetches:
+            self._split.first_batch_is_fetched()
         guess.batch_is_fetched()
         data.sweeps.batch_is_yielded(self, guess.is_confirmed)
         # Batches before the sweep is confirmed are counted at its confirmation. After a resume only
@@ -524,9 +526,11 @@ class LoaderSweep(Iterator[Any]):
             data.roles.warn(self.role, OTHER_ORDER, own_data_hint())
 
     def __del__(self) -> None:
-        with suppress(Exception):  # Python may be shutting down.
+        try:
             if self._guess.fetches:
                 self._end(is_complete=False)
+        except Exception:  # Python may be shutting down, and have cleared even `suppress`.
+            pass
 
     # The position in the data.
 

@@ -105,6 +105,7 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
         positions = select(samples)
+        self._choice.has_cut_batch |= len(positions) < samples
         self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
         return select, positions
 

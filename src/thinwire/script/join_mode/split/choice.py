@@ -80,6 +80,7 @@ class SplitChoice:
         loops: finds the loop that reads a loader.
         log: logs the choice.
         training: what is known about the current training.
+        has_cut_batch: whether a loader has been asked for only a part of some batch.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class SplitChoice:
         self.loops = Loops()
         self.log = SplitLog()
         self.training = _Training(activity, other_parts)
+        self.has_cut_batch = False
         self._policy = policy
         self._step_sampler = step_sampler
         self._activity = activity
@@ -197,6 +199,13 @@ class SplitChoice:
             modules = self.training.modules = inspect_modules(made_after=self)
         return choose_cut(recipe._replace(has_batch_norm=modules.has_batch_norm), machines)
 
+    def read_loop(self, stack: Hashable, has_whole_batches: bool = False) -> str:
+        """Returns `why_loop_looks` for a call stack. The first call must come from its loader."""
+        key = stack, has_whole_batches
+        if key not in self._why_loops_look:
+            self._why_loops_look[key] = why_loop_looks(has_whole_batches)
+        return self._why_loops_look[key]
+
     def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
         """Chooses the split at the model, if the loop with this call stack looks at its batch."""
         cuts_samples = cut.unit == "sample"
@@ -206,12 +215,10 @@ class SplitChoice:
         if role.declared:
             self._why_looks = self.loops.of(role, is_final=True).why_looks if cuts_samples else ""
         else:
-            if stack not in self._why_loops_look:
-                self._why_loops_look[stack] = why_loop_looks(has_whole_batches=not cuts_samples)
-            self._why_looks = self._why_loops_look[stack]
+            self._why_looks = self.read_loop(stack, has_whole_batches=not cuts_samples)
         may_split = self._policy.can_split_at_model and not self.training.sees_parts
         if self._why_looks and cuts_samples and may_split:
-            self._at_model.need(self._why_looks)
+            self._split_at_model(self._why_looks)
 
     def announce(self, cut: Cut) -> None:
         """Logs once how a loader is split, after it has been seen to feed training."""
@@ -261,8 +268,8 @@ class SplitChoice:
         policy = self._policy
         if not is_certain:
             self.training.doubt = reason
-        if policy.can_split_at_model and self.is_in_whole_first_step:
-            self._at_model.need(reason)
+        if policy.can_split_at_model and policy.begins_whole and not self.has_cut_batch:
+            self._split_at_model(reason)
         elif policy.accepts_parts and not is_certain:
             self.log.sees_parts(reason)
         elif len(self._loss_checks.kinds) == 1 and not policy.may_shard:
@@ -270,10 +277,19 @@ class SplitChoice:
         else:
             self.keep_batches(reason)
 
+    def _split_at_model(self, reason: str) -> None:
+        self._at_model.need(reason)
+        # A loader may prove to feed the training only after the first step.
+        if self._activity.counts.steps and not self._activity.has_new_optimizer:
+            self._settle()
+
     def first_step_ends(self) -> None:
         """Settles where an optimizer's steps are split, once its first step has been seen."""
-        at_model = self._at_model
         self._loss_checks.first_step_ends()
+        self._settle()
+
+    def _settle(self) -> None:
+        at_model = self._at_model
         refusal = at_model.checks.refusal
         model_cut = at_model.checks.cut
         # A recurrent model may keep a state for each row, which stays on one machine.

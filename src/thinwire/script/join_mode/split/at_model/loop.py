@@ -329,7 +329,10 @@ class _Reader:
                 self._bind(each_target, taint)
             return
         taint = self._entering(node, value)
-        operands = [value.left, value.right] if isinstance(value, ast.BinOp) else []
+        operands: list[ast.AST] = [value.left, value.right] if isinstance(value, ast.BinOp) else []
+        # A running statistic may pass through any function, as in `best = max(best, ...)`.
+        if Taint.LOSS < taint < Taint.ROWS:
+            operands += (each for each in ast.walk(value) if isinstance(each, ast.Name))
         if isinstance(target, ast.Name) and target.id in map(_name_of, operands):
             self._accumulate(target, taint, node)
         else:
@@ -383,6 +386,11 @@ class _Reader:
     def _effect(self, node: ast.Expr) -> None:
         """Reads a statement whose value is dropped, and which therefore has another effect."""
         call = node.value
+        if isinstance(call, ast.BoolOp | ast.IfExp):  # As in `verbose and print(...)`.
+            for each in ast.iter_child_nodes(call):
+                if isinstance(each, ast.expr):
+                    self._effect(ast.copy_location(ast.Expr(each), node))
+            return
         if not isinstance(call, ast.Call):
             # It may be a `yield`.
             self._result = max(self._result, self._entering(node, call))

@@ -91,7 +91,7 @@ class LossChecks:
         finding = None if head is None else _check(head, self.tape.samples)
         self.seconds += REAL.monotonic() - start_time
         self.passes_left -= 1
-        is_done = not self._is_first_step and all(self.kinds.values())
+        is_done = not self._is_first_step and bool(self.kinds) and all(self.kinds.values())
         if finding is not None or is_done or not self.passes_left:
             self.stop()
         self.record()
@@ -100,7 +100,7 @@ class LossChecks:
     def first_step_ends(self) -> None:
         """Stops recording, unless a loss of the first step was missed."""
         self._is_first_step = False
-        if all(self.kinds.values()):
+        if self.kinds and all(self.kinds.values()):
             self.stop()
 
     def stop(self) -> None:
