@@ -40,6 +40,7 @@ BLIND = [
     "if MODE == 'debug': keep(out)",
     "optimizer.step(lambda: loss_of(x, y).backward())",
     "x = x + 0.1 * torch.randn_like(x)",
+    "out = x + out if x.shape == out.shape else out",
 ]
 KEEPS = [
     "total += loss.item() * len(x)",
@@ -62,6 +63,7 @@ KEEPS = [
 ]
 WITHIN_A_BATCH = [
     "if len(x) < 32: continue",
+    "if x.shape != state.shape: continue",
     "loss = F.cross_entropy(out, y, weight=1 / y.bincount())",
     "loss = F.cross_entropy(out - out.mean(0), y)",
     "print(step * len(x))",

@@ -452,6 +452,8 @@ class _Reader:
             return _taint_of_field(self._taint(node.value), str(node.slice.value))
         if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.Is | ast.IsNot | ast.In):
             return Taint.NONE  # Such a test asks for the structure of a batch.
+        if isinstance(node, ast.Compare) and self._compares_shapes(node):
+            return Taint.NONE
         if isinstance(node, ast.IfExp):
             self._test(node.test)
         if isinstance(node, ast.NamedExpr):
@@ -465,6 +467,15 @@ class _Reader:
         if isinstance(node, ast.BinOp):
             self._check_unmixed(node, taints)
         return max(taints, default=Taint.NONE)
+
+    def _compares_shapes(self, node: ast.Compare) -> bool:
+        """Returns whether a test is like `x.shape == y.shape`, where both have the batch's rows."""
+        return all(
+            isinstance(side, ast.Attribute)
+            and side.attr == "shape"
+            and self._taint(side.value) == Taint.ROWS
+            for side in (node.left, *node.comparators)
+        )
 
     def _taint_of_call(self, call: ast.Call) -> Taint:
         name = _name_of(call.func)
