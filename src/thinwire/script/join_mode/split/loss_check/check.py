@@ -166,22 +166,24 @@ class _Repeats:
         indices = of_part[part].to(value.device)
         expected = whole.gradients[value].index_select(dim, indices).float()
 
-        def error_of(repeat: _Repeat) -> Tensor:
+        def error_of(repeat: _Repeat) -> float:
             found = repeat.gradients[value].index_select(dim, indices).float()
-            error: Tensor = (
-                (found - expected).nan_to_num_(0, 0, 0).norm()
-            )  # Overflows prove nothing.
-            return error
+            return float((found - expected).nan_to_num_(0, 0, 0).norm())
 
-        excess = error_of(other) - self._tolerance * expected.nan_to_num(0, 0, 0).norm()
-        return bool(excess <= 0 or excess <= NOISE_FACTOR * error_of(self._run(changed=())))
+        excess = error_of(other) - self._tolerance * float(expected.nan_to_num(0, 0, 0).norm())
+        # A comparison with NaN is false, so an overflow proves nothing.
+        return not (excess > 0 and excess > NOISE_FACTOR * error_of(self._run(changed=())))
 
     def _run(
-        self,
-        changed: Collection[int],
-        whole_divisors: Sequence[float] = (),
-        draw: int = 0,
+        self, changed: Collection[int], whole_divisors: Sequence[float] = (), draw: int = 0
     ) -> _Repeat:
+        """Runs the head.
+
+        Args:
+            changed: the parts that get other values.
+            whole_divisors: the divisors to which the terms' gradients are scaled.
+            draw: selects the other values. An odd number mirrors those of the number before it.
+        """
         leaves = {value: self._changed(value, changed, draw) for value in self._rows}
         with_grad = {v: leaf.requires_grad_() for v, leaf in leaves.items() if v.requires_grad}
         with ExitStack() as stack:

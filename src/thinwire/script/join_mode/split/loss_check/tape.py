@@ -26,7 +26,7 @@ from thinwire.script.join_mode.split.terms import LossGraph
 from thinwire.script.join_mode.watch.roles import local_ranks
 
 MAX_ELEMENTS_ON_GPU = 1 << 22
-"""A larger input of a head waits on the host, since the script may need its memory."""
+"""The copy of a larger tensor is kept on the host, since the script may need the GPU's memory."""
 
 
 class _Operand(NamedTuple):
