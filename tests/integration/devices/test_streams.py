@@ -57,7 +57,7 @@ def test_the_hook_has_no_race_and_runs_one_group_at_a_time(bits, places, kernels
 def test_the_checker_finds_an_embeddings_indices_that_the_script_stream_computes(
     monkeypatch,
 ) -> None:
-    sum_shard, decode, queued = GradientMean.sum_shard, TableRows._decode, []
+    sum_shard, decode, queued = GradientMean.sum_shard, TableRows.decode, []
 
     def sum_after_queueing(mean: GradientMean, *arguments):
         if mean.params[0].device == CUDA:
@@ -68,13 +68,12 @@ def test_the_checker_finds_an_embeddings_indices_that_the_script_stream_computes
             queued.clear()
 
     def decode_with_queued(tiles: TableRows, numbers: torch.Tensor):
-        indices, rows = decode(tiles, numbers)
-        return sum(queued, indices), rows
+        return [(sum(queued, indices), rows) for indices, rows in decode(tiles, numbers)]
 
     with card_with("triton") as card:
         means = new_means(5)  # Fewer members would swap their factors, and have no owners.
         monkeypatch.setattr(GradientMean, "sum_shard", sum_after_queueing)
-        monkeypatch.setattr(TableRows, "_decode", decode_with_queued)
+        monkeypatch.setattr(TableRows, "decode", decode_with_queued)
         synchronous_step(card, means, 0.5, step=0)
         assert "add" in card.races
 

@@ -10,6 +10,7 @@ from thinwire.sync.state.drift import (
     BUFFERS_DIFFER,
     MOVES_DIFFER,
     FrozenWeights,
+    compared_buffers,
     drift_in,
     make_drift_check,
 )
@@ -33,6 +34,15 @@ def test_other_weights_and_buffers_have_a_distance() -> None:
     drift = drift_in({0: check(), 1: check(), 2: check(WEIGHT + 0.5, buffer=MASK + 1)})
     assert (drift.broken, drift.differing, drift.buffers) == ({}, [2], 1)
     assert drift.weights == pytest.approx(0.5 * len(drift.reference.weights) ** 0.5)
+
+
+def test_a_running_scalar_is_compared_but_a_count_of_batches_is_not() -> None:
+    def fault(first, second) -> str:
+        buffers = (compared_buffers([torch.tensor(value)], []) for value in (first, second))
+        checks = (make_drift_check(1, 0, [WEIGHT], each) for each in buffers)
+        return drift_in(dict(enumerate(checks))).fault
+
+    assert (fault(0.5, 0.9), fault(0.5, 0.5), fault(5, 9)) == (BUFFERS_DIFFER, "", "")
 
 
 def test_a_leader_with_one_nan_is_not_the_reference() -> None:
