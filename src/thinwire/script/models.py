@@ -10,11 +10,10 @@ import torch
 from torch import nn
 
 from thinwire.base.heap import Wrapper, objects_of
-from thinwire.base.private_apis.torch import own_modules, own_parameters
+from thinwire.base.private_apis.torch import is_sharded, own_modules, own_parameters
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.parameters import Part, gathers_weights
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.local_steps.worker.whole import Mirror
 
 FSDP1_ERROR = (

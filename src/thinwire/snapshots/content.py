@@ -18,13 +18,13 @@ from thinwire.algorithm.exchange.consensus import mismatch
 from thinwire.base import host, tensor_file
 from thinwire.base.files import Content
 from thinwire.base.flat import unwrapped_name
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.worker.earlier import mismatch_with_saved
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.parameters import unwrapped
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.local_steps.worker.writes import quantized_sums
 from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
 from thinwire.snapshots.frozen import (

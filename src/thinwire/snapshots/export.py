@@ -21,6 +21,7 @@ from thinwire.algorithm.exchange import Exchange
 from thinwire.base import host
 from thinwire.base.files import write_atomically
 from thinwire.base.flat import as_dtype, unwrapped_name
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.value import Value
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
@@ -33,7 +34,7 @@ from thinwire.local_steps.worker.model_files import (
     Exported,
     files_beside,
 )
-from thinwire.local_steps.worker.site import is_sharded, real_shape
+from thinwire.local_steps.worker.site import real_shape
 from thinwire.local_steps.worker.statistics import STATISTICS
 from thinwire.local_steps.worker.whole import assembled
 from thinwire.local_steps.worker.worker import Worker

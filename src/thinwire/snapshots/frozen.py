@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from thinwire.base import piecewise
 from thinwire.base.flat import unwrapped_name
-from thinwire.base.private_apis.torch import own_buffers, own_modules
+from thinwire.base.private_apis.torch import is_sharded, own_buffers, own_modules
 from thinwire.errors import ConfigError
-from thinwire.local_steps.worker.site import is_sharded, local, span_of
+from thinwire.local_steps.worker.site import local, span_of
 from thinwire.local_steps.worker.writes import is_quantized
 from thinwire.snapshots.folder import Folder
 

@@ -13,8 +13,9 @@ import torch  # noqa: F401 - of the examples
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.errors import ConfigError
-from thinwire.local_steps.worker.site import held_as, is_sharded, local, span_of
+from thinwire.local_steps.worker.site import held_as, local, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "

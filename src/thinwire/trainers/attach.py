@@ -18,6 +18,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.warning import log_warning, warn
 from thinwire.errors import ConfigError
 from thinwire.local_steps.optimizer import LocalSGD
@@ -25,7 +26,6 @@ from thinwire.local_steps.resolve import RANKS, Way, resolve_ranks
 from thinwire.local_steps.runtime.state_dict import marked
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.parameters import Given
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
 from thinwire.trainers.hooked import HookedRounds, innermost
 from thinwire.trainers.site_ddp import average_others, inside_of

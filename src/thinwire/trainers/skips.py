@@ -13,8 +13,7 @@ from weakref import ref
 
 from torch import Tensor
 
-from thinwire.base.private_apis.torch import never_compiled
-from thinwire.local_steps.worker.site import is_sharded
+from thinwire.base.private_apis.torch import is_sharded, never_compiled
 
 
 class SkippedSteps:

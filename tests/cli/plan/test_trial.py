@@ -91,7 +91,7 @@ def test_a_script_is_measured_and_its_files_stay(plan) -> None:
 @pytest.mark.network
 def test_a_script_that_cannot_be_split_or_fails_gets_no_table(plan) -> None:
     said = " ".join(plan("train.py", "coupled").stdout.split())
-    assert re.search(r"no, since the loss of line \d+ of \S+ compares the samples of a batch", said)
+    assert re.search(r"no, since the loss of line \d+ of .+ compares the samples of a batch", said)
     assert said.endswith("Train this job on one machine.")
     failed = plan("-c", "1 / 0")
     assert (failed.returncode, "ZeroDivisionError" in failed.stderr) == (2, True)

@@ -25,7 +25,7 @@ for rows in DataLoader(x, 8, shuffle=True):
     print("stepped", flush=True)
     sizes.append(len(rows))
     time.sleep(0 if 4 in sizes else 0.02 * len(rows))  # So that the other machine comes in time.
-print(f"halves {sizes.count(4)}, saved {model.state_dict()['weight'][0, 0]}.")
+print(f"sizes {sizes}, saved {model.state_dict()['weight'][0, 0]}.")
 """
 
 
@@ -49,8 +49,8 @@ def test_one_machine_begins_a_second_joins_and_other_data_is_refused(machines) -
 
     results = [ended(machines.start("cellar", join)), ended(first)]
     assert [result.code for result in results] == [0, 0], results
-    found = [re.search(r"halves (\d+), saved (\S+)\.", each.text).groups() for each in results]
-    assert min(int(halves) for halves, _ in found) >= 8
+    found = [re.search(r"sizes (.+), saved (\S+)\.", each.text).groups() for each in results]
+    assert min(sizes.count("4") for sizes, _ in found) >= 8
     assert float(found[0][1]) == float(found[1][1]) == pytest.approx(1, abs=0.2)
     assert all("machine 1 has joined" in each.text for each in results)
     assert all("the machines take synchronous steps" in each.text for each in results)

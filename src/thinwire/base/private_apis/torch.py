@@ -169,6 +169,14 @@ def module_of_dtensor() -> Any:
     return module if hasattr(module, "DTensor") else None
 
 
+def is_sharded(p: Tensor) -> bool:
+    """Returns whether a tensor is spread over a mesh of ranks, as a DTensor."""
+    if type(p) in (nn.Parameter, Tensor):  # Called several times per step for every parameter.
+        return False
+    module = module_of_dtensor()
+    return module is not None and isinstance(p, module.DTensor)
+
+
 def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence[Any]) -> Any:
     """Returns the shape of this rank's shard of a DTensor, and its offset in the full tensor."""
     name, purpose = f"{module_of_dtensor().__name__}._utils", "train a sharded model"

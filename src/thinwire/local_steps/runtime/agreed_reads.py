@@ -9,12 +9,13 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.private_apis.torch import (
+    is_sharded,
     version_of,
 )
 from thinwire.local_steps.runtime.agreed_block import Block
 from thinwire.local_steps.runtime.agreed_copies import Copy, fall_behind, holder_of
 from thinwire.local_steps.runtime.runner import RoundRunner
-from thinwire.local_steps.worker.site import held_as, is_sharded, local
+from thinwire.local_steps.worker.site import held_as, local
 from thinwire.local_steps.worker.writes import SinceStep
 
 OWN_SAVED = (

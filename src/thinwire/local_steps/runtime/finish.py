@@ -12,10 +12,11 @@ from thinwire.algorithm.exchange.chain import adopt_all, broadcast
 from thinwire.algorithm.exchange.consensus import Info, strict
 from thinwire.algorithm.serialization.frame import BUFFER_PART
 from thinwire.base import flat, piecewise
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.local_steps.runtime.consistency import checksum_of, decide_together, mean_of
 from thinwire.local_steps.worker.membership import RankInGroup
-from thinwire.local_steps.worker.site import is_sharded, local
+from thinwire.local_steps.worker.site import local
 from thinwire.local_steps.worker.statistics import statistics_in
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine

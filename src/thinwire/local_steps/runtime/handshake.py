@@ -13,18 +13,13 @@ from thinwire.algorithm.exchange.chain import adopt, adopt_all, broadcast
 from thinwire.algorithm.exchange.consensus import agree, digest, hello
 from thinwire.algorithm.serialization.frame import Address
 from thinwire.base.log import for_own_code
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.units import format_size
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.resume import MARK
 from thinwire.local_steps.worker.membership import Membership
-from thinwire.local_steps.worker.site import (
-    all_in_site,
-    difference_in_site,
-    fail_together,
-    is_sharded,
-    local,
-)
+from thinwire.local_steps.worker.site import all_in_site, difference_in_site, fail_together, local
 from thinwire.local_steps.worker.statistics import statistics_in
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine

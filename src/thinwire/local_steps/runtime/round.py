@@ -45,7 +45,7 @@ from thinwire.algorithm.stats import HeldBack, RoundReport
 from thinwire.base import flat
 from thinwire.base.flat import ALL, Difference
 from thinwire.base.host import Bytes
-from thinwire.base.private_apis.torch import zero_each
+from thinwire.base.private_apis.torch import is_sharded, zero_each
 from thinwire.base.schedules import Timed
 from thinwire.base.streams import Context, has_streams
 from thinwire.base.system import REAL, System
@@ -60,7 +60,7 @@ from thinwire.local_steps.runtime.site_meeting import SiteMeeting, report_of_sit
 from thinwire.local_steps.runtime.update import update_of
 from thinwire.local_steps.worker.drift import drift_beside
 from thinwire.local_steps.worker.membership import RankInGroup
-from thinwire.local_steps.worker.site import Named, all_in_site, is_sharded, local
+from thinwire.local_steps.worker.site import Named, all_in_site, local
 from thinwire.local_steps.worker.statistics import Statistics
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine

@@ -16,6 +16,7 @@ from thinwire.algorithm.exchange import Exchange
 from thinwire.algorithm.exchange.consensus import without_memory
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host, piecewise
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.consistency import checksum_of
 from thinwire.local_steps.runtime.group import GROUP, Group
@@ -25,7 +26,7 @@ from thinwire.local_steps.worker.drift import DRIFT
 from thinwire.local_steps.worker.earlier import mismatch_with_saved, newer_defaults
 from thinwire.local_steps.worker.monitor import MONITOR
 from thinwire.local_steps.worker.parameters import unwrapped
-from thinwire.local_steps.worker.site import is_sharded, local
+from thinwire.local_steps.worker.site import local
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.local_steps.worker.writes import EDITS, Change
 

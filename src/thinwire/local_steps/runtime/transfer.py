@@ -19,8 +19,9 @@ from thinwire.algorithm.exchange.chain import stream
 from thinwire.algorithm.serialization.reader import as_tensor
 from thinwire.base import host, tensor_file
 from thinwire.base.files import ReadAt
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.errors import FrameError
-from thinwire.local_steps.worker.site import held_as, is_sharded, local
+from thinwire.local_steps.worker.site import held_as, local
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.transport.ranks import CommCoroutine
 from thinwire.transport.ranks.base import at_site

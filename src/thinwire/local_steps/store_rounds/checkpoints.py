@@ -15,7 +15,7 @@ from thinwire.algorithm.serialization.statistics import split_statistics
 from thinwire.base import host, piecewise, tensor_file
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.host import Bytes
-from thinwire.base.private_apis.torch import saved_buffers
+from thinwire.base.private_apis.torch import is_sharded, saved_buffers
 from thinwire.base.warning import log_warning
 from thinwire.coordination.store.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.coordination.store.layout import FROZEN, OF_A_ROUND, WITH_NOTES, fingerprint, numbers
@@ -33,7 +33,7 @@ from thinwire.local_steps.store_rounds.statistics import PostedStatistics
 from thinwire.local_steps.store_rounds.whole_model import WholeModel
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.parameters import Part
-from thinwire.local_steps.worker.site import Named, is_sharded, local
+from thinwire.local_steps.worker.site import Named, local
 from thinwire.local_steps.worker.whole import Mirror
 from thinwire.local_steps.worker.worker import Worker
 from thinwire.local_steps.worker.writes import is_quantized

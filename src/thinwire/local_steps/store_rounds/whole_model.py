@@ -21,12 +21,13 @@ from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.algorithm.outer import Adopt
 from thinwire.algorithm.serialization.parts import Sharding
 from thinwire.base import flat, host, piecewise
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.local_steps.runtime.catch_up import ReceivedState, StateTransfer
 from thinwire.local_steps.runtime.handshake import handshake
 from thinwire.local_steps.runtime.round import PendingRound
 from thinwire.local_steps.store_rounds.orders import RemoteCalls
 from thinwire.local_steps.worker.parameters import tensors_of
-from thinwire.local_steps.worker.site import is_sharded, local
+from thinwire.local_steps.worker.site import local
 from thinwire.local_steps.worker.statistics import statistics_in
 from thinwire.local_steps.worker.whole import Parts
 from thinwire.local_steps.worker.worker import Worker

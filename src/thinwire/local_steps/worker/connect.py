@@ -12,13 +12,13 @@ import torch.distributed as dist
 
 from thinwire.algorithm.serialization.frame import HEADER, length
 from thinwire.base.command import bandwidth_of_rank, key_of_run
-from thinwire.base.private_apis.torch import is_known, make_group
+from thinwire.base.private_apis.torch import is_known, is_sharded, make_group
 from thinwire.base.text import brief
 from thinwire.base.traffic import Throttle
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.parameters import Given, tensors_of
 from thinwire.local_steps.worker.settings import OWNER
-from thinwire.local_steps.worker.site import Site, is_sharded
+from thinwire.local_steps.worker.site import Site
 from thinwire.transport.ranks import (
     Alone,
     DistributedTransport,

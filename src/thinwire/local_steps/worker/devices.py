@@ -17,10 +17,11 @@ from torch import Tensor
 from thinwire import kernels
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.streams import has_streams, memory_of
 from thinwire.kernels import usable
 from thinwire.local_steps.worker.settings import Settings
-from thinwire.local_steps.worker.site import is_sharded, local
+from thinwire.local_steps.worker.site import local
 
 _OF_PROCESS: WeakSet[GpuBudget] = WeakSet()
 """A script with two optimizers has two workers, which must not count on the same memory."""

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from thinwire.base import host
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.accelerate import offloaded
-from thinwire.local_steps.worker.site import is_sharded
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.local_steps.worker.writes import is_quantized, tensors_inside
 
 ENTRIES = 6

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from thinwire.base import piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
-from thinwire.base.private_apis.torch import COMPILED, own_modules
+from thinwire.base.private_apis.torch import COMPILED, is_sharded, own_modules
 from thinwire.errors import ConfigError
-from thinwire.local_steps.worker.site import Named, Site, is_sharded, local, real_shape
+from thinwire.local_steps.worker.site import Named, Site, local, real_shape
 
 Given = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]]
 

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from thinwire.algorithm.exchange.chain import broadcast
 from thinwire.algorithm.exchange.consensus import (
@@ -51,7 +51,12 @@ from thinwire.algorithm.serialization.frame import (
 )
 from thinwire.base import flat, host
 from thinwire.base.flat import Spans
-from thinwire.base.private_apis.torch import is_running, local_shape_and_offset, module_of_dtensor
+from thinwire.base.private_apis.torch import (
+    is_running,
+    is_sharded,
+    local_shape_and_offset,
+    module_of_dtensor,
+)
 from thinwire.errors import (
     ConfigError,
     DivergedError,
@@ -502,14 +507,6 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
         stride=p.stride(),
     )  # fmt: skip
     return cast(Tensor, made)
-
-
-def is_sharded(p: Tensor) -> bool:
-    """Returns whether a tensor is spread over a mesh of ranks, as a DTensor."""
-    if type(p) in (nn.Parameter, Tensor):  # Called several times per step for every parameter.
-        return False
-    module = module_of_dtensor()
-    return module is not None and isinstance(p, module.DTensor)
 
 
 def cells_of(p: Tensor) -> tuple[slice, ...]:

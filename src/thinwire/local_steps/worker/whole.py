@@ -14,14 +14,13 @@ from thinwire.algorithm.serialization.frame import BUFFER_PART, HEADER, Address,
 from thinwire.algorithm.serialization.parts import Box
 from thinwire.algorithm.serialization.reader import Reader, as_tensor
 from thinwire.base import flat, host
-from thinwire.base.private_apis.torch import own_parameters, saved_buffers
+from thinwire.base.private_apis.torch import is_sharded, own_parameters, saved_buffers
 from thinwire.local_steps.worker.parameters import tensors_of
 from thinwire.local_steps.worker.site import (
     Named,
     Site,
     all_in_site,
     cells_of,
-    is_sharded,
     local,
     packed,
     real_shape,

@@ -30,12 +30,12 @@ from thinwire.base.private_apis.torch import (
     COMPILER,
     in_backward,
     is_capturing,
+    is_sharded,
     own_parameters,
     untraced,
 )
 from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
 from thinwire.local_steps.worker.parameters import unwrapped_module
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.closing.epochs import FETCHES, BatchCount, EpochProgress
 from thinwire.script.closing.plan import MIN_STEPS_OF_EPOCH, Ends, LoopPlan
 from thinwire.script.closing.vote import Vote

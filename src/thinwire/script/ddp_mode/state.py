@@ -15,13 +15,13 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import flat, piecewise
-from thinwire.base.private_apis.torch import is_capturing, versions_of
+from thinwire.base.private_apis.torch import is_capturing, is_sharded, versions_of
 from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.consistency import checksum_of
 from thinwire.local_steps.runtime.state_dict import ORIGIN, marked
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.parameters import Part, tensors_of
-from thinwire.local_steps.worker.site import Site, is_sharded, local
+from thinwire.local_steps.worker.site import Site, local
 from thinwire.local_steps.worker.summary import sampled
 from thinwire.script.in_step import FIRST_STEP
 from thinwire.script.loads import ROUNDS_STATE_KEY

@@ -18,7 +18,12 @@ from torch.optim import Optimizer
 from thinwire.algorithm.stats import Stats
 from thinwire.base import host, piecewise
 from thinwire.base.log import LOG, show_log
-from thinwire.base.private_apis.torch import default_store, never_compiled, unseen_by_autograd
+from thinwire.base.private_apis.torch import (
+    default_store,
+    is_sharded,
+    never_compiled,
+    unseen_by_autograd,
+)
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.local_steps.resolve import RANKS
@@ -27,7 +32,7 @@ from thinwire.local_steps.worker.held import params_of, steps_taken
 from thinwire.local_steps.worker.machines import numbered
 from thinwire.local_steps.worker.parameters import Part
 from thinwire.local_steps.worker.shared_link import near_of
-from thinwire.local_steps.worker.site import Site, is_sharded, local
+from thinwire.local_steps.worker.site import Site, local
 from thinwire.script.checks.board import RankBoard
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.ddp_mode import takeover

@@ -21,6 +21,7 @@ from thinwire.base.command import ON_ROUNDS
 from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
@@ -28,7 +29,6 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import unwrapped_module
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.launcher import launcher_channel

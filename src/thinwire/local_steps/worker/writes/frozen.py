@@ -17,8 +17,9 @@ from torch import Tensor, nn
 
 from thinwire.base import host, piecewise
 from thinwire.base.flat import unwrapped_name
+from thinwire.base.private_apis.torch import is_sharded
 from thinwire.local_steps.worker.parameters import Given, tensors_of
-from thinwire.local_steps.worker.site import Named, is_sharded, local
+from thinwire.local_steps.worker.site import Named, local
 
 SAMPLE = 256
 """The rough number of watched entries in each tensor. A merge or an average changes nearly all."""

@@ -12,11 +12,10 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from thinwire.base.command import SETTINGS, command_options
-from thinwire.base.private_apis.torch import in_backward
+from thinwire.base.private_apis.torch import in_backward, is_sharded
 from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.join_mode.requested import asked_for
 from thinwire.script.manual_steps import ManualSteps

@@ -11,10 +11,9 @@ from torch import nn
 
 from thinwire.base.heap import Wrapper
 from thinwire.base.private_apis.module_calls import Call
-from thinwire.base.private_apis.torch import is_transformed
+from thinwire.base.private_apis.torch import is_sharded, is_transformed
 from thinwire.base.system import REAL
 from thinwire.coordination.plans.cut import Cut
-from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.join_mode.split.at_model.check import (
     Layout,
     NotAdditive,
