@@ -104,6 +104,15 @@ def test_whole_micro_batches_show_only_in_what_is_kept(line, tmp_path):
     assert bool(reason) == (line in KEEPS)
 
 
+def test_the_total_of_a_meter_shows_if_the_script_has_its_class(tmp_path):
+    file = tmp_path / "train.py"
+    with_meter = "class Meter:\n    def update(self, value, n): ...\nmeter = Meter()\ntrain()\n"
+    script = SCRIPT.removesuffix("train()\n") + with_meter
+    line = "meter.update(loss.item(), len(x)); print(meter.total / {})"
+    assert reason_for(line.format("SIZE"), file, script).startswith(f"line 13 of {file} ")
+    assert reason_for(line.format("meter.count"), file, script) == ""
+
+
 STEPPING_GENERATOR = SCRIPT.replace(
     "step()\ntrain()", "step()\n        yield\n[0 for _ in train()]"
 )

@@ -397,6 +397,12 @@ class _Reader:
             return
         name = _name_of(call.func)
         taint = self._entering(node, call)
+        owner = self._taint(call.func)
+        given = max(map(self._taint, _operands(call)), default=Taint.NONE)
+        # The holder may be a class of the script, whose method is read only if it gets rows.
+        is_kept = owner < Taint.ROWS and given > Taint.LOSS and isinstance(call.func, ast.Attribute)
+        if is_kept and self._is_totalled(ast.unparse(call.func).rpartition(".")[0]):
+            raise self._looks(node, "adds up something of the samples")
         is_followed = name in self._inner_functions or self._script_function(call.func) is not None
         # A closure for `optimizer.step` may hold the backward pass.
         if is_followed or any("backward" in _name_of(each) for each in ast.walk(call)):
@@ -404,8 +410,6 @@ class _Reader:
         # Lightning's metric of a whole micro-batch is true, and all machines get their mean.
         if self._has_whole_batches and ast.unparse(call.func).startswith("self.log"):
             return
-        owner = self._taint(call.func)
-        given = max(map(self._taint, _operands(call)), default=Taint.NONE)
         # A count may weight a mean, as in `meter.update(loss, len(x))`, or set a pause.
         limit = Taint.COUNT
         if name in ("append", "extend") or SHOWS.search(name):
@@ -415,9 +419,6 @@ class _Reader:
             limit = Taint.LOSS if has_figure else Taint.RECORD
         if owner < Taint.ROWS and given > limit and taint > Taint.LOSS:
             raise self._looks(node, "passes on something of the samples")
-        is_kept = owner < Taint.ROWS and given > Taint.LOSS and isinstance(call.func, ast.Attribute)
-        if is_kept and self._is_totalled(ast.unparse(call.func).rpartition(".")[0]):
-            raise self._looks(node, "adds up something of the samples")
 
     def _is_totalled(self, holder: str) -> bool:
         """Returns whether the function reads the total of a list or a meter, and not its mean."""
