@@ -107,8 +107,10 @@ def _scaled_run(job: ScaledJob, method: str, seed: int) -> Row:
         steps = max(MIN_DDP_STEPS, round(DDP_SECONDS / seconds))
     alone = paced_script.train("alone", steps, step._replace(seconds=0.0), seed)
     # A GPU's queue hides the host's time on one machine, too. DDP's ranks have no queue.
-    is_queued = scale and method != DDP
-    step_alone = (max if is_queued else sum)((step.seconds, alone["seconds"]))
+    if scale and method != DDP:
+        step_alone = max(step.seconds, alone["seconds"])
+    else:
+        step_alone = step.seconds + alone["seconds"]
     way = "ddp" if method == DDP else "default"
     found, log = run_on_lab(way, job.machines, seed, Scaled(step, steps, rate))
     # The first machine has the result, also if the others have stood by.

@@ -158,15 +158,13 @@ class Controller:
     def trial_period(self) -> float:
         """The measured duration of the alternative's steps; 0 until the trial can be judged."""
         machines = self.alternative.machines
-        seconds = [max(step.samples[m].script for m in machines) for step in self.trial_steps]
+        seconds = [step.slowest_script(machines) for step in self.trial_steps]
         if len(seconds) < MIN_STEPS:
             return 0.0
         # The first step of another size may compile, or allocate memory.
         period = fmean(seconds[1:]) + self.alternative.overhead
         # A few batches may be short or long by chance. They vary as the group's batches have.
-        parts = [
-            max(step.samples[m].script for m in machines) for step in typical(self.timings.steps)
-        ]
+        parts = [step.slowest_script(machines) for step in typical(self.timings.steps)]
         error = period * pstdev(parts) / fmean(parts) / math.sqrt(len(seconds) - 1)
         is_in_doubt = abs(period - self.timings.period) < STANDARD_ERRORS * error
         return 0.0 if is_in_doubt and len(seconds) < KEPT_STEPS else period

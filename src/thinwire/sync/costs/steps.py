@@ -36,6 +36,10 @@ class GroupStep(NamedTuple):
         """The seconds of the slowest script."""
         return self.seconds - self.cost
 
+    def slowest_script(self, machines: Iterable[int]) -> float:
+        """Returns the seconds of the slowest script among some of the members."""
+        return max(self.samples[machine].script for machine in machines)
+
     @staticmethod
     def of(samples: Mapping[int, StepSample]) -> GroupStep:
         """Combines the members' samples of one step."""

@@ -78,7 +78,10 @@ class Operation:
 
     def run(self, tensors: Mapping[Value, Tensor]) -> list[Any]:
         """Returns the flattened result for these operands."""
-        leaves = [tensors[leaf] if isinstance(leaf, Value) else _own(leaf) for leaf in self.leaves]
+        leaves = [
+            tensors[leaf] if isinstance(leaf, Value) else _copy_if_generator(leaf)
+            for leaf in self.leaves
+        ]
         args, kwargs = unflatten(leaves, self.structure)
         device, dtype = self.autocast or ("cpu", None)
         autocast = torch.autocast(device, dtype, enabled=self.autocast is not None)
@@ -87,13 +90,13 @@ class Operation:
 
 
 def results_of(function: Callable[..., Any], args: Sequence[Any], result: Any) -> list[Any]:
-    """Returns the flattened result of a call. That of an assignment is its target."""
+    """Returns a call's flattened results; for an assignment, the tensor that it changes."""
     is_assignment = getattr(function, "__name__", "") == "__setitem__"
     return [args[0]] if is_assignment else flatten(result)[0]
 
 
-def _own(argument: Any) -> Any:
-    """Returns a copy of an argument that a call would change."""
+def _copy_if_generator(argument: Any) -> Any:
+    """Returns a copy of a generator, which a call would advance; other arguments as they are."""
     if not isinstance(argument, torch.Generator):
         return argument
     return torch.Generator(argument.device).set_state(argument.get_state())
