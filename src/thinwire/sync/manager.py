@@ -90,7 +90,6 @@ class Manager:
         self._overlap = BackwardOverlap()
         self._clock = setup.driver.system.monotonic
         self._orders: Orders | None = None  # The leader's decisions, until a frame carries them.
-        self._met_at = -math.inf
         self._view_at_meeting: ClusterView | None = None
         self._exchanged_at = -math.inf
         self._is_meeting_due = True
@@ -310,7 +309,7 @@ class Manager:
         if self._candidate.freshness is not Freshness.CURRENT or view != self._view_at_meeting:
             return False
         running = {machine for machine, peer in view.peers.items() if peer.state in RUNNING}
-        is_recent = self._clock() - self._met_at < MEETING_INTERVAL
+        is_recent = self._clock() - self.member.met_at < MEETING_INTERVAL
         return is_recent and running <= self._leader.standing_by
 
     def _meet(self) -> StoreCoroutine[CatchUp | None]:
@@ -323,7 +322,7 @@ class Manager:
             The state or the steps that this machine must catch up on; None if there are none.
         """
         member = self.member
-        self._met_at = self._clock()
+        member.met_at = self._clock()
         self._view_at_meeting = self._setup.channel.view()
         if member.group is not None:
             yield from member.show_membership(member.group)
@@ -402,7 +401,7 @@ class Manager:
         self.reviewer.exchange_ends(time)
         # Decide on the next meeting now, so that all ranks learn of it with the exchange's result.
         next_step_at = time + (time - self._exchanged_at)
-        self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
+        self._is_meeting_due = next_step_at >= self.member.met_at + MEETING_INTERVAL
         self._exchanged_at = time
 
     def _complete_report(

@@ -15,7 +15,7 @@ from thinwire.cli.join.registry import Registry
 from thinwire.sync.state.states import position_of
 
 MAX_PAUSE = 20.0
-FOUND_A_FAULT = (600, 90311, 200090, 200961, 301087, 401184)
+FOUND_A_FAULT = (600, 90311, 200090, 200961, 301087, 401184, 800874)
 
 
 def scenario_of(*faults: Fault, machines=3, steps=24, **more) -> Scenario:

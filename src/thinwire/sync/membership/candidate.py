@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
-from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.ending import refuse_after_end
 from thinwire.coordination.membership.standby import Standby
@@ -123,7 +122,6 @@ class Candidate:
         self._needs_probe = True
         self._has_stream_failed = False
         self._kept_states = member.setup.kept_states
-        self._waits = WaitLog()
 
     @property
     def is_refused(self) -> bool:
@@ -144,8 +142,8 @@ class Candidate:
         if catch_up := self._resume_kept_state():
             return catch_up
         yield from member.quorum.withdraw()
-        start_time = outbid_at = yield from now()
-        if self._alone_until is not None and start_time < self._alone_until:
+        outbid_at = yield from now()
+        if self._alone_until is not None and outbid_at < self._alone_until:
             return None
         self._alone_until = None
         is_new = self.freshness is Freshness.UNKNOWN
@@ -161,7 +159,7 @@ class Candidate:
             is_outbid = yield from self._is_outbid(bids)
             outbid_at = time if is_outbid else outbid_at
             if want and (offer := (yield from read_offer(want))) is not None:
-                catch_up = yield from self._accept(want, offer, start_time)
+                catch_up = yield from self._accept(want, offer)
                 if catch_up or self.is_refused:
                     return catch_up
                 want = ""
@@ -181,7 +179,7 @@ class Candidate:
             elif is_outbid and not standby.trainers and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             else:
-                self._log_wait(start_time, time, bids if is_outbid else {}, awaited)
+                self._log_wait(time, bids if is_outbid else {}, awaited)
                 yield Pause(MAX_POLL)
         if not has_waited:
             return None
@@ -303,16 +301,14 @@ class Candidate:
             return awaited  # A listener that returns has only old heartbeats at first.
         return {m for m in awaited if not peers[m].is_late}
 
-    def _log_wait(
-        self, start_time: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
-    ) -> None:
+    def _log_wait(self, time: float, bids: Mapping[int, Bid], awaited: set[int]) -> None:
         """Logs a long wait for the best of these bids, or else for the `awaited` machines' bids."""
         if not bids:
-            self._waits.remind(start_time, time, awaited, "to reach a training step")
+            self._member.log_wait(time, awaited, "to reach a training step")
             return
         best_bid = max(bids.values(), key=lambda bid: bid.strength)
         purpose = "to need this machine" if self.standby.trainers else "to admit this machine"
-        self._waits.remind(start_time, time, [best_bid.machine], purpose)
+        self._member.log_wait(time, [best_bid.machine], purpose)
 
     def _withdraw_wants(self, current_want: str) -> StoreCoroutine[None]:
         """Withdraws the wants that this machine has left in a store before it lost that store."""
@@ -358,7 +354,7 @@ class Candidate:
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
         return name
 
-    def _accept(self, want: str, offer: Offer, start_time: float) -> StoreCoroutine[CatchUp | None]:
+    def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
         """Follows an offer; returns None if the machine must ask again or cannot read the state."""
         member = self._member
         yield Remove((f"{WANTS}/{want}",))
@@ -377,7 +373,7 @@ class Candidate:
             yield from member.enter(View(*offer.view))
         state = None
         if offer.state:
-            state = yield from self._download(want, offer, start_time)
+            state = yield from self._download(want, offer)
             if state is None:
                 yield from member.leave_group()
                 return None
@@ -393,19 +389,14 @@ class Candidate:
         yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
         return CatchUp(offer.steps, state)
 
-    def _download(
-        self, want: str, offer: Offer, start_time: float
-    ) -> StoreCoroutine[TrainingState | None]:
-        """Returns the state of an offer; None if it has not arrived whole.
-
-        Until its first byte arrives, the wait that began at `start_time` goes on, and is logged.
-        """
+    def _download(self, want: str, offer: Offer) -> StoreCoroutine[TrainingState | None]:
+        """Returns the state of an offer; None if it has not arrived whole."""
 
         def progress(done: int, total: int) -> None:
             self._member.transfers.update("model", done, total)
             if not done:
                 time = self._setup.driver.system.monotonic()
-                self._waits.remind(start_time, time, [offer.leader], "to send the run's state")
+                self._member.log_wait(time, [offer.leader], "to send the run's state")
 
         if offer.state != STREAMED:
             self._has_stream_failed = False

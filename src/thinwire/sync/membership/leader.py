@@ -19,7 +19,6 @@ from functools import partial
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.base.log import LOG
-from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import HALTED
 from thinwire.coordination.plans.slowdown import RETRY_SHARE
@@ -83,7 +82,6 @@ class Leader:
         # The step at which each incarnation of a machine was last admitted.
         self._admitted_at: dict[tuple[int, int], int] = {}
         self._logged_standby: set[int] = set()
-        self._waits = WaitLog()
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
         """Returns the leader's orders for this step; None if another machine has a better bid."""
@@ -124,7 +122,7 @@ class Leader:
             if not awaited or member.why_alone:
                 break
             time = yield Pause(MAX_POLL)
-            self._waits.remind(start_time, time, awaited, "to ask for this machine's state")
+            member.log_wait(time, awaited, "to ask for this machine's state")
             if time - start_time > ASK_TIMEOUT:
                 self._ignored_bids = set(bids.values())
                 break

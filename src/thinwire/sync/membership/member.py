@@ -8,12 +8,14 @@ optimizer steps. A *presence* shows in the store that a member is connected; see
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.log import LOG, detail
+from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.identity import MachineId
@@ -84,6 +86,7 @@ class Member:
         has_trained: whether the machine has taken a step.
         has_resumed: whether the machine has loaded a stored state.
         lineage: the history of the machine's weights.
+        met_at: the time at which the latest meeting began.
     """
 
     def __init__(self, setup: Setup, plans: Sequence[Plan]) -> None:
@@ -104,6 +107,8 @@ class Member:
         self.has_trained = False
         self.has_resumed = False
         self.lineage = Lineage()
+        self.met_at = -math.inf
+        self._wait_log = WaitLog()
         # The position before which this machine expects no narrower width to be allowed.
         self._next_chance_at = 0
         self._has_suggested_local_steps = False
@@ -124,6 +129,10 @@ class Member:
     def machines(self) -> int:
         """The number of machines that train together."""
         return len(self.group.members) if self.group else 1
+
+    def log_wait(self, time: float, machines: Collection[int], purpose: str) -> None:
+        """Logs whom a long meeting waits for. It may consist of many short waits."""
+        self._wait_log.remind(self.met_at, time, machines, purpose)
 
     def prospects(self) -> dict[float, int]:
         """Returns `Guard.prospects` for the next steps of this machine, or of its group."""
