@@ -84,6 +84,16 @@ INDEPENDENT = SEPARATE | {
     "create_graph=True)[0].norm(dim=1).mean()",
     "fused": "Fused.apply(out, lambda out: F.cross_entropy(out, y))",
     "compiled": "compiled(lambda out, y: F.cross_entropy(out, y))(out, y)",
+    "an augmentation": "model((x - x.mean(1, True)).flip(1) + torch.randn_like(x)).mean()",
+    "as many steps as samples": "(model(x[:, None].expand(-1, len(x), -1).transpose(0, 1)) "
+    "* y[None, :, None]).mean()",
+    "shuffled samples": "F.cross_entropy(model(x.flip(0)), y.flip(0))",
+    "selected samples": "model(x[mask]).mean()",
+    "a table of inputs": "model(torch.randn(4, 16)[y]).mean()",
+    "a table of targets": "F.mse_loss(out[:, :1], torch.randn(4, len(y))[y].mean(1, True))",
+    "a large table": "model(torch.ones(1, 16).expand(1 << 40, 16)[y]).mean()",
+    "a weight for each label": "(out.square().mean(1) * torch.arange(4.0)[y]).mean()",
+    "a warm-up": "F.cross_entropy(out, y) + 0.0 * out.square().mean()",
 }
 TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
     "a product": "F.cross_entropy(out @ model(-x).T, rows(y))",
@@ -103,12 +113,19 @@ TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
     "a faint term": "F.cross_entropy(out, y) + 0.01 * out.mean(0).square().sum()",
     "fused": "Fused.apply(out, lambda out: F.cross_entropy(out @ out.T, rows(y)))",
     "compiled": "compiled(lambda out: (out @ out.T).logsumexp(1).mean())(out)",
+    "class weights": "F.cross_entropy(out, y, weight=1 / (1 + y.bincount(minlength=4)))",
+    "standardized targets": "F.mse_loss(out, x[:, :4] / x.std())",
+    "a root of a count": "(out * x[:, :4].abs()).sum() / x[:, 0].exp().sum().sqrt()",
+    "mirrored pairs": "(out * out.flip(0)).mean()",
+    "mixed labels": "F.cross_entropy(out, y) + F.cross_entropy(out, y.roll(1))",
+    "a warm-up": "F.cross_entropy(out, y) + 0.0 * (out @ out.T).logsumexp(1).mean()",
+    "a warm-up in a tensor": "out.mean() + torch.tensor(0.0) * out.mean(0).square().sum()",
 }
 
 
 def step(checks, text, model, x, y, mask):
     """Runs a forward and a backward pass, and returns the check's finding."""
-    checks.batch_begins(len(x))
+    checks.batch_arrives((x, y, mask), len(x))
     names = {"BATCH": 8, "rows": lambda y: torch.arange(len(y)), "model": model}
     loss = 2.0**10 * eval(text, globals() | names | {"out": model(x), "x": x, "y": y, "mask": mask})
     checks.tape.watch.stop()
@@ -140,6 +157,18 @@ def test_a_loss_that_couples_its_samples_is_found(checks, name, samples):
     reason, is_certain = step(checks, TOGETHER[name], model, *batch)
     assert is_certain
     assert f"of {__file__} compares the samples" in reason
+
+
+@pytest.mark.parametrize("samples", [4, 16, 24])
+@pytest.mark.parametrize(
+    "inputs",
+    ["0.999 * x + 0.001 * x[rows(y).roll(1)]", "x - x.mean(0)", "x.clone().lerp_(x.flip(0), 0.3)"],
+)
+def test_samples_that_are_mixed_before_the_model_are_found(checks, inputs, samples):
+    model, batch = made(1, samples)
+    reason, is_certain = step(checks, f"F.cross_entropy(model({inputs}), y)", model, *batch)
+    assert is_certain
+    assert reason.endswith("gives a model samples that depend on each other")
 
 
 @pytest.mark.parametrize(("name", "couples"), [("confident samples", False), ("a product", True)])

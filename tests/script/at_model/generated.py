@@ -38,7 +38,11 @@ class Net(nn.Module):
         h = self.body(x)
         {inside}
         out = self.last(h)
-        return out if y is None else dict(logits=out, loss=F.cross_entropy(out, y))
+        if y is None:
+            return out
+        loss = F.cross_entropy(out, y)
+        {own_term}
+        return dict(logits=out, loss=loss)
 
 class Meter:
     total = count = 0
@@ -59,6 +63,9 @@ class Fused(torch.autograd.Function):
 def accuracy(scores, target):
     return scores.argmax(1).eq(target).float().mean().item()
 
+def mixup(x):
+    return 0.7 * x + 0.3 * x[torch.randperm(len(x))]
+
 def endless(loader):
     while True:
         yield from loader
@@ -73,6 +80,7 @@ first = nn.utils.parameters_to_vector(both.parameters()).detach()
 optimizer = torch.optim.SGD(both.parameters(), 0.05, momentum=0.5)
 loader = DataLoader(dataset, BATCH, shuffle={shuffles}, generator=torch.Generator().manual_seed(1))
 soft, hardness, queue = F.one_hot(labels, 5).float(), torch.ones(SIZE), torch.zeros(3 * BATCH, 5)
+LATE = 0
 prior, history, counter = torch.ones(5), dict(), collections.Counter()
 """
 TAIL = """
@@ -121,6 +129,12 @@ COUPLINGS = {
     "neighbors": "(out[1:] - out[:-1]).square().mean()",
     "a fused kernel": "0.1 * Fused.apply(out)",
     "an optional term": "(out[y == 1].square().mean() if (y == 1).any() else 0)",
+    "a late term": "((out @ out.T).logsumexp(1).mean() if epoch else 0)",
+    "a warm-up": "0.2 * epoch * (out @ out.T).logsumexp(1).mean()",
+    "mixed samples": "F.cross_entropy(model(mixup(x)), y)",
+    "the hardest samples": "F.cross_entropy(out, y, reduction='none').topk(4)[0].mean()",
+    "counted labels": "F.cross_entropy(out, y, 1 / torch.ones(5).index_add(0, y, x[:, 0].abs()))",
+    "weights from NumPy": "F.cross_entropy(out, y, torch.Tensor(np.histogram(y.numpy(), 5)[0]))",
 }
 """Terms that a part of a batch computes differently."""
 INSIDE = {
@@ -128,6 +142,11 @@ INSIDE = {
     "a running mean": "h = h - self.level.lerp_(h.detach().mean(0), 0.1).clone()",
 }
 """Couplings within the model."""
+OWN_TERMS = {
+    "a rare term": "if (is_rare := x[:, 0] > 2).any(): loss = loss + out[is_rare].square().mean()",
+    "a late coupling": "if LATE: loss = loss + (out @ out.T).logsumexp(1).mean()",
+}
+"""Terms that a model adds to its own loss in some steps."""
 STATES = {
     "soft labels": [
         "loss = loss + F.cross_entropy(out, soft[ids])",
@@ -187,6 +206,7 @@ class Script(NamedTuple):
     batch: int = 16
     is_in_function: bool = False
     ranks: int = 1
+    own_term: str = ""
 
     @property
     def text(self) -> str:
@@ -206,6 +226,7 @@ class Script(NamedTuple):
         epoch = [
             "total, values, matrix, meter = 0, [], np.zeros((5, 5)), Meter()",
             "rows.clear()",
+            "LATE = epoch",
             _block(head, step),
             f"rank or print('figure', float({figure}))",
         ]
@@ -215,12 +236,16 @@ class Script(NamedTuple):
             _block("for epoch in range(EPOCHS):", epoch),
         ]
         if self.is_in_function:
-            lines = [_block("def train(model, loader):", lines), "train(model, loader)"]
+            lines = [
+                _block("def train(model, loader):", ["global LATE", *lines]),
+                "train(model, loader)",
+            ]
         start = HEAD.format(
             seed=self.seed,
             batch=self.batch,
             size=self.batch * self.window * 4,
             inside=INSIDE.get(self.inside, "pass"),
+            own_term=OWN_TERMS.get(self.own_term, "pass"),
             has_extra=self.call == "two models",
             shuffles=self.seed % 2 == 0,
         )
@@ -252,4 +277,5 @@ def script_of(seed: int) -> Script:
         batch=draw.choice([10, 16, 24]),
         is_in_function=draw.random() < 0.5,
         ranks=2 if draw.random() < 0.1 else 1,
+        own_term=sometimes(OWN_TERMS, 0.5),
     )

@@ -22,7 +22,10 @@ Y = torch.tensor([0, -100, 1, 2, -100, 0, 1, 2, -100])
 class WithLoss(nn.Linear):
     def forward(self, x, y):
         logits = super().forward(x)
-        return logits, F.cross_entropy(logits, y)
+        loss = F.cross_entropy(logits, y)
+        if (is_rare := x[:, 0] > 9).any():
+            loss = loss + logits[is_rare].square().mean()
+        return logits, loss
 
 
 def new_models():
@@ -37,6 +40,10 @@ def contrastive(call, models):
 
 def loss_inside(call, models):
     return call(models[1], X, Y)[1]
+
+
+def a_rare_term(call, models):
+    return call(models[1], X.index_fill(0, torch.tensor(4), 10), Y)[1]
 
 
 def two_models(call, models):
@@ -121,7 +128,8 @@ def two_machines(link):
 
 
 @pytest.mark.parametrize(
-    ("job", "notes"), [(contrastive, 2), (loss_inside, 1), (two_models, 2), (in_place, 1)]
+    ("job", "notes"),
+    [(contrastive, 2), (loss_inside, 1), (a_rare_term, 1), (two_models, 2), (in_place, 1)],
 )
 def test_unequal_parts_add_up_and_unused_outputs_are_not_sent(job, notes):
     link = Link(is_up=True)
@@ -135,11 +143,12 @@ def test_unequal_parts_add_up_and_unused_outputs_are_not_sent(job, notes):
     assert link.sent == 2 * notes
 
 
-@pytest.mark.parametrize("job", [contrastive, loss_inside, two_models, in_place])
+@pytest.mark.parametrize("job", [contrastive, loss_inside, a_rare_term, two_models, in_place])
 def test_a_survivor_computes_the_rows_of_a_dead_machine(job):
     survivor = two_machines(Link(is_up=False))[0]
     loss, gradient = whole_step(job)
     assert survivor.step(job) == pytest.approx(loss)
+    assert survivor.calls[0].has_unchecked_loss == (job is a_rare_term)
     for call in survivor.calls:
         call.add_gradients({0: 1 - 1 / survivor.fraction, 1: 1}, [*survivor.models.parameters()])
     torch.testing.assert_close(gradient_of(survivor.models), gradient)

@@ -88,6 +88,7 @@ def test_independent_rows_pass_without_a_trace(head, kinds):
         (lambda m, h, y: h.view(ROWS, -1)[:, 3], "fails on a part"),
         (lambda m, h, y: h * (torch.arange(len(h)) < 10)[:, None], "depend on the other samples"),
         (normalizing_its_gradient, "gradients of its parts"),
+        (lambda m, h, y: h.square().mean() + 0.0 * (h.sum(0) ** 2).sum(), "gradients of its parts"),
         (counting, "keeps `counts`"),
         (storing, "keeps `features`"),
     ],

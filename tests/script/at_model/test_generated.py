@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.helpers import forked
-from tests.script.at_model.generated import Script, script_of
+from tests.script.at_model.generated import COUPLINGS, OWN_TERMS, Script, script_of
 from tests.script.test_oracle import figures_in
 from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
 
@@ -44,3 +44,15 @@ def test_a_script_is_split_unless_its_model_couples_the_samples(seed, run, recor
 
 def test_a_loader_that_proves_late_to_train_has_its_loss_checked(run):  # noqa: F811
     assert splits(Script(seed=1, source="an iterator", coupling="negatives"), run)
+
+
+@pytest.mark.in_ci("a late term", "mixed samples")
+@pytest.mark.parametrize("coupling", COUPLINGS)
+def test_a_coupling_is_found_in_a_loop_that_keeps_nothing(coupling, run):  # noqa: F811
+    assert splits(Script(coupling=coupling), run)
+
+
+@pytest.mark.in_ci("a rare term")
+@pytest.mark.parametrize("term", OWN_TERMS)
+def test_a_model_may_change_its_own_loss_after_the_check(term, run):  # noqa: F811
+    assert splits(Script(call="a loss inside", own_term=term), run)

@@ -41,6 +41,12 @@ BLIND = [
     "optimizer.step(lambda: loss_of(x, y).backward())",
     "x = x + 0.1 * torch.randn_like(x)",
     "out = x + out if x.shape == out.shape else out",
+    "if step % 10 == 0: print(len(x), y.tolist(), loss.item())",
+    "if step % 10 == 0: speed = len(x) / elapsed",
+    "if step > 10: loss = loss / 2",
+    "if teacher is not None: loss = loss + distance(out, teacher(x))",
+    "if WEIGHT > 0 and args.weight > 0: loss = loss + distance(out, y)",
+    "x = x.half() if x.dim() == 4 else x",
 ]
 KEEPS = [
     "total += loss.item() * len(x)",
@@ -68,6 +74,11 @@ WITHIN_A_BATCH = [
     "loss = F.cross_entropy(out - out.mean(0), y)",
     "print(step * len(x))",
     "loss = loss + (out[y == 1].mean() if (y == 1).any() else 0)",
+    "if step > 10: loss = loss + distance(out, y)",
+    "loss = loss + (distance(out, y) if step % 4 else 0)",
+    "if random.random() < 0.5: x, y = mixup(x, y)",
+    "loss = criterion(out, y, torch.tensor(class_weights(y.cpu().numpy())))",
+    "loss = criterion(out, y, torch.tensor(class_weights(y.tolist())))",
 ]
 
 
@@ -158,3 +169,29 @@ def test_the_step_that_a_user_gives_a_trainer_is_read_like_a_loop(line, looks, k
     steps = [(names["Module"]().training_step, 0)]
     assert why_step_looks(steps, has_whole_batches=False).startswith("line 7 ") == looks
     assert why_step_looks(steps, has_whole_batches=True).startswith("line 7 ") == keeps
+
+
+CALLBACK = """
+import lightning
+
+class Counter(lightning.Callback):
+    def on_train_batch_end(self, trainer, module, outputs, batch, index):
+        {}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "looks"), [("self.loss = outputs['loss']", False), ("self.n += len(batch[0])", True)]
+)
+def test_a_callback_of_lightning_is_read_like_a_step(line, looks, tmp_path):
+    lightning = pytest.importorskip("lightning")
+    from thinwire.script.libraries.windows.lightning import loop_of
+
+    file = tmp_path / "train.py"
+    file.write_text(CALLBACK.format(line))
+    names = {}
+    exec(compile(file.read_text(), str(file), "exec"), names)
+    trainer = lightning.Trainer(callbacks=names["Counter"](), accelerator="cpu", barebones=True)
+    trainer.strategy.connect(lightning.LightningModule())
+    assert loop_of(trainer, must_be_exact=True).why_looks.startswith("line 6 ") == looks

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from thinwire.base.private_apis.torch import TORCH, BeforeCall, never_compiled
@@ -161,3 +162,8 @@ def is_plain_tensor(value: Any) -> bool:
 
 def _storage_address(value: Any) -> int:
     return int(value.untyped_storage().data_ptr()) if is_plain_tensor(value) else 0
+
+
+def outside_write_logs() -> AbstractContextManager[Any]:
+    """Returns a context without any `WriteLog`, which would make a graph's numbers unreadable."""
+    return _disable_current_modes()  # type: ignore[no-untyped-call, no-any-return, unused-ignore]

@@ -144,6 +144,9 @@ class BatchCutter:
             self.cut_batches += 1
         samples = int(part.weight) // self._readers
         arrived = part._replace(weight=_tokens_in(batch) or part.weight, samples=samples)
+        # Only one rank would see a dispatched batch, and all ranks must come to the same choice.
+        if self._splitter.loss_checks.passes_left and self._may_train and self._per_slot == 1:
+            self._splitter.follow_batch(batch, samples)
         if self._is_cutting:
             self._arrived.append(arrived)
         elif self._may_train:

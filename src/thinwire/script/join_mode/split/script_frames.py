@@ -11,9 +11,12 @@ from torch import Tensor
 
 from thinwire.base.callers import package_of
 from thinwire.base.private_apis.python import names_of
+from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.loops import LIBRARY_PACKAGES
 
 TRAINERS = ("lightning", "pytorch_lightning", "transformers", "deepspeed")
+OWN_TRAINERS = (*TRAINERS, "keras", "trl", "ultralytics")
+"""Packages whose loops divide each metric by the number of samples that they have received."""
 
 
 def is_of_library(frame: FrameType, packages: tuple[str, ...] = TRAINERS) -> bool:
@@ -29,6 +32,24 @@ def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
         if not is_of_library(frame, packages):
             yield frame
         frame = frame.f_back
+
+
+def script_line() -> str:
+    """Names the line of the script that is running, even if a trainer has called it."""
+    frame = next(frames_outside(TRAINERS), None)
+    return "the script" if frame is None else _line_of(frame)
+
+
+def line_of_unread_library() -> str:
+    """Names the line that has called torch, unless it is the user's or a trainer's."""
+    frame = next(frames_outside(()), None)
+    if frame is None or is_of_user(frame.f_code.co_filename) or package_of(frame) in OWN_TRAINERS:
+        return ""
+    return _line_of(frame)
+
+
+def _line_of(frame: FrameType) -> str:
+    return f"line {frame.f_lineno} of {frame.f_code.co_filename}"
 
 
 def is_inside(module: str) -> bool:

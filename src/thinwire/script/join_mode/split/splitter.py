@@ -172,6 +172,11 @@ class StepSplitter:
         self.part = part
         self._record_loss(part)
 
+    def follow_batch(self, batch: Any, samples: int) -> None:
+        """Lets the check of the first step see what the script does to a batch."""
+        if not self.at_model.why_needed:
+            self.loss_checks.batch_arrives(batch, samples)
+
     def _record_loss(self, part: StepPart) -> None:
         if not self.at_model.why_needed:
             self.loss_checks.batch_begins(part.samples)

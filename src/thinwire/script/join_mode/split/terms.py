@@ -116,6 +116,14 @@ class LossGraph:
         opaque = (node for node in self.scalars if isinstance(node, BackwardCFunction))
         return bool(self.of_samples) or any(Output(node).shape == () for node in opaque)
 
+    def ignore_weights(self, up_to: float) -> None:
+        """Makes backward passes treat each small weight of a term as 1, as a warm-up later may."""
+        for factor in (factor for node in self.scalars for factor in scalar_factor(node)):
+            # A tensor may be a statistic of the batch, whose changes must show.
+            limit = 0 if isinstance(factor.value, Tensor) else up_to
+            if not factor.divides and -limit <= factor.value <= limit:
+                factor.node.register_hook(_pass_through)
+
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
         """Yields the terms that lead to `node`; `factors` lie between that node and the loss."""
         if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
@@ -138,6 +146,10 @@ class LossGraph:
             del self.scalars[scalar_count:]  # Undo that search.
             if _reduces_first_dimension(node, operands[0]):
                 yield _new_term(node, operands[0], factors)
+
+
+def _pass_through(for_operands: Sequence[Any], for_result: Sequence[Tensor]) -> tuple[Any, ...]:
+    return tuple(g if g is None else for_result[0].reshape_as(g).to(g) for g in for_operands)
 
 
 def mark_loss_scale(scaled: Any) -> None:

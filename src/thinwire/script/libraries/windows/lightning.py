@@ -41,7 +41,14 @@ def owns_window(trainer: Any) -> bool:
 def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
     """Returns how a fit's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
     window = trainer.accumulate_grad_batches if owns_window(trainer) else 1
-    steps = [(trainer.lightning_module.training_step, 0)]
+    module = trainer.lightning_module
+    steps = [
+        (module.training_step, 0),
+        (module.on_train_batch_start, 0),
+        (module.on_train_batch_end, 1),
+    ]
+    for callback in trainer.callbacks:
+        steps += [(callback.on_train_batch_start, 2), (callback.on_train_batch_end, 3)]
     return loop_of_trainer(Loop(window), steps, must_be_exact)
 
 

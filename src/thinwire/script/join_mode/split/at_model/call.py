@@ -25,7 +25,7 @@ from thinwire.base import host
 from thinwire.base.host import Bytes
 from thinwire.base.private_apis.module_calls import Call, Deferred, flatten, unflatten
 from thinwire.base.private_apis.torch import eagerly, version_of
-from thinwire.script.join_mode.split.at_model.check import Kind, Layout, weight_of
+from thinwire.script.join_mode.split.at_model.check import Kind, Layout, form_of, weight_of
 from thinwire.script.join_mode.split.at_model.rows import (
     Arguments,
     Positions,
@@ -78,6 +78,13 @@ class Peers(Protocol):
         """Returns a context in which no further call is split."""
 
 
+class _Scalars(NamedTuple):
+    """The scalar outputs of one part: their `form_of`, and each one's value and weight."""
+
+    form: int = 0
+    pairs: Sequence[Sequence[float]] = ()
+
+
 class _NoteHead(NamedTuple):
     """The beginning of a note. The values of its rows follow."""
 
@@ -85,7 +92,7 @@ class _NoteHead(NamedTuple):
     rows: Sequence[int]
     inputs: Sequence[Sequence[float]]
     generators: int
-    scalars: Sequence[Sequence[float]]
+    scalars: Sequence[Any]
 
 
 class SplitCall:
@@ -102,6 +109,8 @@ class SplitCall:
 
     Attributes:
         has_same_inputs: False once a note has shown that another machine has another batch.
+        has_unchecked_loss: whether some part's loss had other terms than in the check. Each machine
+            has then computed the whole call.
     """
 
     def __init__(
@@ -116,6 +125,7 @@ class SplitCall:
     ) -> None:
         self.shares = shares
         self.has_same_inputs = True
+        self.has_unchecked_loss = False
         self._module = module
         self._call = call
         self._arguments = arguments
@@ -142,7 +152,12 @@ class SplitCall:
             result = self._arguments.apply(self._call, self._own_rows_of)
         outputs, structure = flatten(result)
         kinds = self._layout.kinds
-        scalars = self._whole_scalars(outputs)
+        parts = self._scalars_of_parts(outputs)
+        form = self._layout.form
+        if form and any(part.form not in (0, form) for part in parts.values()):
+            self.has_unchecked_loss = True
+            return self._call_again(lambda tensor: tensor, min(shares.rows))
+        scalars = self._whole_scalars(parts)
         for index, (own, kind) in enumerate(zip([*outputs], kinds, strict=True)):
             if kind is Kind.ROWS:
                 per_row = len(own) // len(shares.own_rows)
@@ -168,32 +183,41 @@ class SplitCall:
 
     # The forward pass.
 
-    def _whole_scalars(self, outputs: Sequence[Any]) -> dict[int, float]:
+    @property
+    def _scalar_indices(self) -> list[int]:
         kinds = self._layout.kinds
-        indices = [index for index, kind in enumerate(kinds) if kind in (Kind.MEAN, Kind.SUM)]
-        if not indices:
+        return [index for index, kind in enumerate(kinds) if kind in (Kind.MEAN, Kind.SUM)]
+
+    def _scalars_of_parts(self, outputs: Sequence[Any]) -> dict[int, _Scalars]:
+        """Returns the scalars of each machine that has rows, given this machine's outputs."""
+        if not (indices := self._scalar_indices):
             return {}
         shares = self.shares
+        divisors = self._layout.divisors
+        all_rows = self._arguments.rows
 
-        def describe(outputs: Sequence[Any], rows: Positions) -> list[list[float]]:
-            divisors = self._layout.divisors
-            return [
+        def describe(outputs: Sequence[Any], rows: Positions) -> _Scalars:
+            pairs = [
                 [float(outputs[n].data), weight_of(divisors[n], outputs[n], len(rows), all_rows)]
                 for n in indices
             ]
+            return _Scalars(form_of(outputs), pairs)
 
-        all_rows = self._arguments.rows
         own = describe(outputs, shares.own_rows)
-        parts = {machine: head.scalars for machine, (head, _) in self._swap(SCALARS, own).items()}
+        parts = {m: _Scalars(*head.scalars) for m, (head, _) in self._swap(SCALARS, own).items()}
         parts[shares.machine] = own
         for machine in shares.rows.keys() - parts.keys():
             is_fake = self._peers.needs_no_values
             parts[machine] = (
                 own if is_fake else describe(self._repeat(machine), shares.rows[machine])
             )
+        return {machine: parts[machine] for machine in sorted(shares.rows)}
+
+    def _whole_scalars(self, parts: Mapping[int, _Scalars]) -> dict[int, float]:
+        kinds = self._layout.kinds
         values = {}
-        for position, index in enumerate(indices):
-            pairs = {machine: parts[machine][position] for machine in sorted(shares.rows)}
+        for position, index in enumerate(self._scalar_indices):
+            pairs = {machine: part.pairs[position] for machine, part in parts.items()}
             factors = dict.fromkeys(pairs, 1.0)
             if kinds[index] is Kind.MEAN and (total := sum(weight for _, weight in pairs.values())):
                 factors = {machine: weight / total for machine, (_, weight) in pairs.items()}
@@ -206,7 +230,7 @@ class SplitCall:
         shares = self.shares
         per_row = len(own) // len(shares.own_rows)
         has_share = shares.machine in shares.rows
-        notes = self._swap(index, [], host.bytes_of(own) if has_share else b"")
+        notes = self._swap(index, _Scalars(), host.bytes_of(own) if has_share else b"")
         whole = own.new_empty((per_row * self._arguments.rows, *own.shape[1:]))
         for machine, rows in shares.rows.items():
             shape = (per_row * len(rows), *own.shape[1:])
@@ -223,7 +247,7 @@ class SplitCall:
         return whole
 
     def _swap(
-        self, topic: int, scalars: Sequence[Sequence[float]], values: Bytes = b""
+        self, topic: int, scalars: _Scalars, values: Bytes = b""
     ) -> dict[int, tuple[_NoteHead, Bytes]]:
         """Sends a note. Returns those of the machines that have made the same call."""
         shares = self.shares
@@ -262,6 +286,10 @@ class SplitCall:
                 return earlier
             return select(tensor, rows)
 
+        return flatten(self._call_again(rows_of, machine))[0]
+
+    def _call_again(self, rows_of: Callable[[Tensor], Tensor], machine: int) -> Any:
+        """Makes the call with a machine's random numbers, and leaves the module unchanged."""
         with ExitStack() as stack:
             stack.enter_context(self._peers.inside_call())
             stack.enter_context(self._own_generators(machine))
@@ -269,7 +297,7 @@ class SplitCall:
             stack.enter_context(without_trace(self._module))
             stack.enter_context(self._autocast())
             stack.enter_context(eagerly())
-            return flatten(self._arguments.apply(self._call, rows_of))[0]
+            return self._arguments.apply(self._call, rows_of)
 
     # The backward pass.
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum
@@ -22,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.base.private_apis.module_calls import Call, flatten, forward_hooks
+from thinwire.base.private_apis.module_calls import Call, flatten, forward_hooks, outside_write_logs
 from thinwire.base.private_apis.torch import eagerly
 from thinwire.script.join_mode.split.at_model.rows import Arguments, Positions, select
 from thinwire.script.join_mode.split.at_model.state import (
@@ -69,11 +70,13 @@ class Layout(NamedTuple):
         kinds: the kind of each leaf of the outputs.
         divisors: reads the divisor of each mean among the outputs, by the index of its leaf.
         is_random: whether the call uses torch's generators.
+        form: the `form_of` the outputs; 0 if it may change with the rows.
     """
 
     kinds: Sequence[Kind]
     divisors: dict[int, LossDivisors]
     is_random: bool
+    form: int
 
 
 class NotAdditive(Exception):
@@ -109,6 +112,13 @@ def weight_of(divisors: LossDivisors, scalar: Tensor, rows: int, all_rows: int) 
     return divisors.of_value(LossGraph(scalar), float(scalar.data), rows, all_rows).weight
 
 
+def form_of(outputs: Sequence[Any]) -> int:
+    """Returns a checksum of how the losses among some outputs are put together; 0 if unknown."""
+    scalars = (each for each in outputs if torch.is_tensor(each) and not each.dim())
+    kinds = [graph.kind for graph in map(LossGraph, scalars) if graph.terms]
+    return zlib.crc32(repr(kinds).encode()) if kinds else 0
+
+
 def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
     """Returns how a call is split, and leaves no trace of its passes.
 
@@ -137,7 +147,8 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
         comparison.check_gradients(kinds)
     # The layers that were switched off are random, too.
     has_dropout = any(isinstance(each, DROPOUTS) for each in module.modules())
-    return Layout(kinds, passes.divisors, passes.is_random or has_dropout)
+    form = passes.forms.pop() if len(passes.forms) == 1 else 0
+    return Layout(kinds, passes.divisors, passes.is_random or has_dropout, form)
 
 
 @contextmanager
@@ -169,11 +180,13 @@ class _Passes:
     Attributes:
         is_random: whether a pass has used torch's generators.
         divisors: see `Layout`.
+        forms: the `form_of` each pass's outputs.
     """
 
     def __init__(self, module: nn.Module, call: Call, arguments: Arguments) -> None:
         self.is_random = False
         self.divisors: dict[int, LossDivisors] = {}
+        self.forms: set[int] = set()
         self._module = module
         self._call = call
         self._arguments = arguments
@@ -209,6 +222,7 @@ class _Passes:
                 # A model that returns its loss is trained by it, and its other outputs may be huge.
                 losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
                 gradients = self._gradients(losses)
+        self.forms.add(form_of(outputs))
         weights = {
             n: weight_of(self.divisors.setdefault(n, LossDivisors()), t, len(positions), all_rows)
             for n, t in scalars.items()
@@ -222,6 +236,8 @@ class _Passes:
         # Reentrant checkpoints do not allow this. The outputs must then be evidence enough.
         with suppress(RuntimeError, TypeError):
             for index, loss in losses.items():
+                with outside_write_logs():
+                    LossGraph(loss).ignore_weights(up_to=0)
                 grads = grad(loss, self._params, retain_graph=True, materialize_grads=True)
                 strided = (g.flatten()[:: g.numel() // GRADIENT_ENTRIES | 1] for g in grads)
                 samples[index] = torch.cat([each.float().to(loss.device) for each in strided])

@@ -88,6 +88,10 @@ class CallChecks:
             self.cut = self.cut or cut
         return layout
 
+    def withdraw(self, module: nn.Module, arguments: Arguments) -> None:
+        """Leaves further calls of this kind whole, so that the module's submodules are tried."""
+        self._layouts[module][arguments.signature] = None
+
     def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         if is_inside("torch.utils.checkpoint"):
             self._refuse(module, arguments, NotSeparable("runs inside a checkpoint"))

@@ -10,13 +10,9 @@ from __future__ import annotations
 
 import ast
 import inspect
-import linecache
 import re
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from enum import IntEnum
-from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Any, TypeGuard
 
@@ -25,11 +21,17 @@ from torch import nn
 from thinwire.base.callers import package_of
 from thinwire.base.private_apis.python import names_of
 from thinwire.coordination.machine.inputs import is_of_user
+from thinwire.script.join_mode.split.at_model.conditions import Branch, Conditions
+from thinwire.script.join_mode.split.at_model.source import (
+    Function,
+    function_of,
+    name_of,
+    names_seen_by,
+    value_of,
+)
 from thinwire.script.join_mode.split.counts import SHOWS
-from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside
+from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS, frames_outside
 
-OWN_TRAINERS = (*TRAINERS, "keras", "ultralytics")
-"""Packages whose loops divide each metric by the number of samples that they have received."""
 MAX_DEPTH = 4
 SIZES = ("size", "shape", "numel", "nelement", "len")
 REDUCTIONS = frozenset((
@@ -45,9 +47,6 @@ _TOTALS = ("sum", "total", "count")
 _LOSS_FUNCTION = re.compile(r"(?i)loss|criteri|entropy|kl_div|objective")
 _TIME = re.compile(r"(?i)time|elapsed|second|duration|\bdt\b|perf_counter|monotonic")
 _SETTINGS = ("dtype", "device", "ndim", "is_cuda")
-_OPTIONS = ("args", "opt", "cfg")
-"""The usual names of a script's parsed command line."""
-Function = ast.FunctionDef | ast.Module
 
 
 class Taint(IntEnum):
@@ -112,9 +111,9 @@ def why_step_looks(steps: Iterable[tuple[Any, int]], has_whole_batches: bool) ->
         code = getattr(plain, "__code__", None)
         if code is None or not is_of_user(code.co_filename):
             continue
-        if not isinstance(function := _function_of(code), ast.FunctionDef):
+        if not isinstance(function := function_of(code), ast.FunctionDef):
             return f"the source of {code.co_filename} cannot be read"
-        values = _names_seen_by(plain) | {"self": getattr(method, "__self__", None)}
+        values = names_seen_by(plain) | {"self": getattr(method, "__self__", None)}
         reader = _Reader(function, code.co_filename, values, 0, has_whole_batches)
         batch = [each.arg for each in function.args.args][1 + position :][:1]
         try:
@@ -124,49 +123,14 @@ def why_step_looks(steps: Iterable[tuple[Any, int]], has_whole_batches: bool) ->
     return ""
 
 
-def _names_seen_by(function: Any) -> dict[str, Any]:
-    return {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
-
-
 def _read_frame(frame: FrameType, source: Taint, has_whole_batches: bool) -> Taint:
     """Reads the function of a frame whose present line yields `source`. Returns its result's."""
     code = frame.f_code
-    if (function := _function_of(code)) is None:
+    if (function := function_of(code)) is None:
         raise Looks(f"the source of {code.co_filename} cannot be read")
     reader = _Reader(function, code.co_filename, names_of(frame), 0, has_whole_batches)
     reader.source = frame.f_lineno, source
     return reader.read({})
-
-
-def _function_of(code: CodeType) -> Function | None:
-    tree = _parsed("".join(linecache.getlines(code.co_filename)))
-    if tree is None or code.co_name == "<module>":
-        return tree
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
-            first_line = min([node.lineno, *(each.lineno for each in node.decorator_list)])
-            if first_line == code.co_firstlineno:
-                return node
-    return None
-
-
-@lru_cache(32)
-def _parsed(source: str) -> ast.Module | None:
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Python has reported these when it ran the file.
-        return ast.parse(source) if source else None
-    return None
-
-
-def _changing_names(file: str) -> set[str]:
-    """Returns the variables that a file sets in a loop or a function, and its arguments."""
-    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
-    scopes = (
-        node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
-    )
-    nodes = [node for scope in scopes for node in ast.walk(scope)]
-    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
-    return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
 
 
 class _Reader:
@@ -204,7 +168,7 @@ class _Reader:
         self._result = Taint.NONE
         self._loops: list[ast.stmt] = []
         self._nodes = [*ast.walk(function)]
-        self._changing_names = _changing_names(file)
+        self._conditions = Conditions(function, file, values)
         self._losses = {name for node in self._nodes for name in _backward_roots(node)}
 
     def read(self, taints: Mapping[str, Taint], fields: Iterable[str] = ()) -> Taint:
@@ -269,7 +233,7 @@ class _Reader:
             if isinstance(node, ast.For):
                 self._bind_items(node.target, node.iter, self._entering(node, node.iter))
                 if node.lineno <= self.source[0] <= (node.iter.end_lineno or 0):
-                    self._fields.update(map(_name_of, ast.walk(node.target)))
+                    self._fields.update(map(name_of, ast.walk(node.target)))
             else:
                 self._test(node.test)
             self._block(node.body)
@@ -278,17 +242,17 @@ class _Reader:
 
     def _bind_items(self, target: ast.expr, items: ast.expr, taint: Taint) -> None:
         # The counter of `enumerate(loader)` or `zip(range(n), loader)` reveals nothing.
-        calls = [_name_of(each.func) for each in ast.walk(items) if isinstance(each, ast.Call)]
+        calls = [name_of(each.func) for each in ast.walk(items) if isinstance(each, ast.Call)]
         has_counter = "enumerate" in calls or calls[:2] == ["zip", "range"]
         self._bind(target, taint)
         if has_counter and isinstance(target, ast.Tuple):
             self._bind(target.elts[0], Taint.NONE)
 
     def _branch(self, node: ast.If) -> None:
-        if (outcome := self._setting(node.test)) is not None:
+        if (outcome := self._conditions.outcome(node.test)) is not None:
             self._block(node.body if outcome else node.orelse)
             return
-        self._test(node.test)
+        self._check_branch(node)
         before = {**self._taints}
         self._block(node.body)
         after_body = self._taints
@@ -297,29 +261,27 @@ class _Reader:
         for name, taint in after_body.items():
             self._taints[name] = max(taint, self._taints.get(name, Taint.NONE))
 
+    def _check_branch(self, branch: Branch) -> None:
+        self._test(branch.test)
+        values = [] if self._has_whole_batches else self._conditions.optional_values(branch)
+        for value in values:
+            is_shown = isinstance(value, ast.Call) and SHOWS.search(name_of(value.func))
+            if not is_shown and self._reads_rows(value):
+                raise self._looks(value, "uses the samples only in some steps")
+
+    def _reads_rows(self, node: ast.AST) -> bool:
+        """Returns whether an expression needs the samples' values, and not just their number."""
+        if isinstance(node, ast.Name):
+            return self._taints.get(node.id) == Taint.ROWS
+        if name_of(node.func if isinstance(node, ast.Call) else node) in (*SIZES, *_SETTINGS):
+            return False
+        if isinstance(node, ast.Attribute) and "loss" in node.attr:
+            return False
+        return any(map(self._reads_rows, ast.iter_child_nodes(node)))
+
     def _test(self, test: ast.expr) -> None:
         if self._taint(test) > Taint.LOSS and not self._has_whole_batches:
             raise self._looks(test, "decides by the samples of a batch")
-
-    def _setting(self, test: ast.expr) -> bool | None:
-        """Returns the value of a test such as `args.verbose`; None if it may change."""
-        if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And):
-            return False if False in map(self._setting, test.values) else None
-        if self._is_fixed(test):
-            with suppress(TypeError):
-                return bool(eval(ast.unparse(test), {**self._values}))
-        return None
-
-    def _is_fixed(self, node: ast.expr) -> bool:
-        """Returns whether an expression compares only constants, options, and fixed globals."""
-        if isinstance(node, ast.Compare):
-            return all(map(self._is_fixed, [node.left, *node.comparators]))
-        is_option = isinstance(node, ast.Attribute) and _name_of(node.value) in _OPTIONS
-        is_global = isinstance(node, ast.Name) and node.id not in self._changing_names
-        value = self._value_of(node)
-        is_words = isinstance(value, list | tuple) and {*map(type, value)} == {str}
-        is_plain = isinstance(value, bool | str) or is_words
-        return isinstance(node, ast.Constant) or ((is_option or is_global) and is_plain)
 
     def _assign(self, target: ast.expr, value: ast.expr, node: ast.stmt) -> None:
         targets = target.elts if isinstance(target, ast.Tuple) else []
@@ -333,7 +295,7 @@ class _Reader:
         # A running statistic may pass through any function, as in `best = max(best, ...)`.
         if Taint.LOSS < taint < Taint.ROWS:
             operands += (each for each in ast.walk(value) if isinstance(each, ast.Name))
-        if isinstance(target, ast.Name) and target.id in map(_name_of, operands):
+        if isinstance(target, ast.Name) and target.id in map(name_of, operands):
             self._accumulate(target, taint, node)
         else:
             self._bind(target, taint)
@@ -352,7 +314,7 @@ class _Reader:
             # Writing into the batch itself, as in `batch["x"] = ...`, keeps nothing.
             owner = self._taint(target.value)
             index = self._taint(target.slice) if isinstance(target, ast.Subscript) else Taint.NONE
-            is_kept = owner < Taint.ROWS and _name_of(target) != "grad"
+            is_kept = owner < Taint.ROWS and name_of(target) != "grad"
             if is_kept and max(taint, index) > Taint.LOSS:
                 raise self._looks(target, "keeps something of the samples")
 
@@ -395,7 +357,7 @@ class _Reader:
             # It may be a `yield`.
             self._result = max(self._result, self._entering(node, call))
             return
-        name = _name_of(call.func)
+        name = name_of(call.func)
         taint = self._entering(node, call)
         owner = self._taint(call.func)
         given = max(map(self._taint, _operands(call)), default=Taint.NONE)
@@ -405,7 +367,7 @@ class _Reader:
             raise self._looks(node, "adds up something of the samples")
         is_followed = name in self._inner_functions or self._script_function(call.func) is not None
         # A closure for `optimizer.step` may hold the backward pass.
-        if is_followed or any("backward" in _name_of(each) for each in ast.walk(call)):
+        if is_followed or any("backward" in name_of(each) for each in ast.walk(call)):
             return
         # Lightning's metric of a whole micro-batch is true, and all machines get their mean.
         if self._has_whole_batches and ast.unparse(call.func).startswith("self.log"):
@@ -426,7 +388,7 @@ class _Reader:
         def is_total(node: ast.AST) -> bool:
             if isinstance(node, ast.Attribute):
                 return node.attr in _TOTALS and ast.unparse(node.value) == holder
-            is_sum = isinstance(node, ast.Call) and _name_of(node.func) in _SUMMARIES
+            is_sum = isinstance(node, ast.Call) and name_of(node.func) in _SUMMARIES
             return is_sum and holder in map(ast.unparse, ast.iter_child_nodes(node))
 
         quotients = (n for n in self._nodes if isinstance(n, ast.BinOp) and type(n.op) is ast.Div)
@@ -456,7 +418,7 @@ class _Reader:
         if isinstance(node, ast.Compare) and self._compares_shapes(node):
             return Taint.NONE
         if isinstance(node, ast.IfExp):
-            self._test(node.test)
+            self._check_branch(node)
         if isinstance(node, ast.NamedExpr):
             self._bind(node.target, self._taint(node.value))
         if isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp):
@@ -479,7 +441,7 @@ class _Reader:
         )
 
     def _taint_of_call(self, call: ast.Call) -> Taint:
-        name = _name_of(call.func)
+        name = name_of(call.func)
         owner = self._taint(call.func.value) if isinstance(call.func, ast.Attribute) else Taint.NONE
         taints = [owner, *map(self._taint, _operands(call))]
         taint = max(taints)
@@ -488,18 +450,22 @@ class _Reader:
         if (followed := self._follow(call, taint)) is not None:
             return followed
         self._check_unmixed(call, taints)
+        if taint == Taint.RECORD and name in ("tensor", "as_tensor", "FloatTensor", "Tensor"):
+            return Taint.TOTAL  # Any statistic of the list may have gone into it.
         if taint < Taint.ROWS:
             return taint
         if name == "item" and isinstance(call.func, ast.Attribute):
-            return Taint.LOSS if "loss" in _name_of(call.func.value) else Taint.TOTAL
+            return Taint.LOSS if "loss" in name_of(call.func.value) else Taint.TOTAL
         if name == "tolist" and self._is_field(call.func):
             return Taint.RECORD
+        if name in ("tolist", "numpy"):  # The check of the first step cannot follow these values.
+            return Taint.TOTAL
         if name in SIZES:
             return Taint.COUNT
         if name in MIXTURES or (name in REDUCTIONS and _reduces_rows(call, owner == Taint.ROWS)):
             return Taint.TOTAL
         is_reduced = "reduction='none'" not in ast.unparse(call)
-        is_reduced &= getattr(self._value_of(call.func), "reduction", "") != "none"
+        is_reduced &= getattr(value_of(call.func, self._values), "reduction", "") != "none"
         return Taint.LOSS if _LOSS_FUNCTION.search(name) and is_reduced else taint
 
     def _is_field(self, node: ast.expr) -> bool:
@@ -515,7 +481,7 @@ class _Reader:
 
     def _follow(self, call: ast.Call, taint: Taint) -> Taint | None:
         """Reads the function that a call runs, if the script has it. Returns its result's taint."""
-        function: Function | None = self._inner_functions.get(_name_of(call.func))
+        function: Function | None = self._inner_functions.get(name_of(call.func))
         file = self._file
         values = self._values
         taints = {**self._taints}
@@ -524,9 +490,9 @@ class _Reader:
             if (target := self._script_function(call.func)) is None:
                 return None
             plain = getattr(target, "__func__", target)
-            function = _function_of(plain.__code__)
+            function = function_of(plain.__code__)
             file = plain.__code__.co_filename
-            values = _names_seen_by(plain)
+            values = names_seen_by(plain)
             values["self"] = getattr(target, "__self__", None)
             taints = {}
             bound = int(plain is not target)
@@ -545,31 +511,21 @@ class _Reader:
         else:
             taints |= {str(name): self._taint(value) for name, value in given.items()}
             fields = [str(name) for name, value in given.items() if self._is_field(value)]
-            values = {**values, **{str(n): self._value_of(value) for n, value in given.items()}}
+            values = {
+                **values,
+                **{str(n): value_of(value, self._values) for n, value in given.items()},
+            }
         reader = _Reader(function, file, values, self._depth + 1, self._has_whole_batches)
         return reader.read(taints, fields)
 
     def _script_function(self, node: ast.expr) -> Any:
         """Returns the function or method of the script that a name stands for; None for others."""
-        target = self._value_of(node)
+        target = value_of(node, self._values)
         # check.py runs the models. A module without weights, such as a loss, is a function.
         if isinstance(target, nn.Module) and not any(p.requires_grad for p in target.parameters()):
             target = target.forward
         code = getattr(target, "__code__", None) if inspect.isroutine(target) else None
         return target if code is not None and is_of_user(code.co_filename) else None
-
-    def _value_of(self, node: ast.expr) -> Any:
-        if isinstance(node, ast.Name):
-            return self._values.get(node.id)
-        if isinstance(node, ast.Attribute) and (owner := self._value_of(node.value)) is not None:
-            with suppress(Exception):
-                is_property = isinstance(getattr(type(owner), node.attr, None), property)
-                return None if is_property else getattr(owner, node.attr)
-        return None
-
-
-def _name_of(node: ast.AST) -> str:
-    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
 def _is_rate(node: ast.AST) -> TypeGuard[ast.BinOp]:
@@ -600,9 +556,9 @@ def _reduces_rows(call: ast.Call, is_method: bool) -> bool:
 
 def _backward_roots(node: ast.AST) -> list[str]:
     """Returns the variables in the loss, if a node is a backward pass."""
-    if not (isinstance(node, ast.Call) and "backward" in _name_of(node.func)):
+    if not (isinstance(node, ast.Call) and "backward" in name_of(node.func)):
         return []
     names = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
     in_calls = {n for c in ast.walk(node) if isinstance(c, ast.Call) and c is not node
-                and _name_of(c.func) != "scale" for n in ast.walk(c)}  # fmt: skip
+                and name_of(c.func) != "scale" for n in ast.walk(c)}  # fmt: skip
     return [name.id for name in names if name not in in_calls]

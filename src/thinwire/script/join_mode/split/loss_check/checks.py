@@ -7,16 +7,16 @@ appears again. For each backward pass, the calls are `pass_begins` and then `pas
 from __future__ import annotations
 
 from threading import current_thread, main_thread
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from thinwire.base.system import REAL
-from thinwire.script.join_mode.split.loss_check.check import Unchecked, parts_add_up
+from thinwire.script.join_mode.split.loss_check.check import Unchecked, mixes_samples, parts_add_up
 from thinwire.script.join_mode.split.loss_check.head import Head
 from thinwire.script.join_mode.split.loss_check.tape import Tape
-from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside
+from thinwire.script.join_mode.split.script_frames import script_line
 
 RECORDED_PASSES = 4
 """The number of backward passes that are recorded in a first step, or to find a loss again."""
@@ -61,6 +61,12 @@ class LossChecks:
         self.passes_left = RECORDED_PASSES
         self._is_first_step = True
 
+    def batch_arrives(self, batch: Any, samples: int) -> None:
+        """Follows a batch from its loader, which may be long before the script gets it."""
+        self.batch_begins(samples)
+        if self.tape.watch.is_on:
+            self.tape.add_batch(batch)
+
     def batch_begins(self, samples: int) -> None:
         """Records the following operations, if a loss is still to be checked."""
         self.tape.samples = samples
@@ -88,7 +94,8 @@ class LossChecks:
         head = self._head
         self._head = None
         start_time = REAL.monotonic()
-        finding = None if head is None else _check(head, self.tape.samples)
+        finding = None if head is None else _check(head, self.tape)
+        self.tape.layer_inputs = []
         self.seconds += REAL.monotonic() - start_time
         self.passes_left -= 1
         is_done = not self._is_first_step and bool(self.kinds) and all(self.kinds.values())
@@ -111,12 +118,18 @@ class LossChecks:
         self.tape.clear()
 
 
-def _check(head: Head, samples: int) -> Finding | None:
-    caller = next(frames_outside(TRAINERS), None)
-    place = f" of line {caller.f_lineno} of {caller.f_code.co_filename}" if caller else ""
+def _check(head: Head, tape: Tape) -> Finding | None:
+    for prepared in tape.layer_inputs:
+        if mixes_samples(prepared.head, tape.samples):
+            reason = f"{prepared.place} gives a model samples that depend on each other"
+            return Finding(reason, is_certain=True)
+    loss = f"the loss of {script_line()}"
     try:
-        if parts_add_up(head, samples):
-            return None
+        if not parts_add_up(head, tape.samples):
+            return Finding(f"{loss} compares the samples of a batch with each other", True)
     except Unchecked as error:
-        return Finding(f"the loss{place} may compare its samples, and {error}", is_certain=False)
-    return Finding(f"the loss{place} compares the samples of a batch with each other", True)
+        return Finding(f"{loss} may compare its samples, and {error}", is_certain=False)
+    # Without a checked call, it is most likely the model itself that has read its inputs.
+    if tape.doubt and tape.has_checked_call:
+        return Finding(tape.doubt, is_certain=False)
+    return None

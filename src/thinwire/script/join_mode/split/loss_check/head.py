@@ -1,4 +1,4 @@
-"""The recorded operations from a model's last layers to a loss, which can be repeated."""
+"""The recorded operations that lead to a loss or to a layer's input, which can be repeated."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ class Role(Enum):
     OUTPUT = "a layer or a model has returned it"
     MEAN = "it is a model's loss, which is known to add up"
     WEIGHT = "it is a parameter, or a function of parameters"
-    DATA = "it depends on no layer, as labels and constants do"
+    SAMPLES = "the loader has yielded it, or it is computed from the batch without any layer"
+    DATA = "it depends on no layer, and is not known to depend on the batch"
     UNKNOWN = "it has a gradient, and was computed out of sight"
-    RESULT = "an operation of the head has returned it"
+    RESULT = "an operation of the head has computed it from a layer's output"
 
 
 @dataclass(eq=False)
@@ -31,9 +32,9 @@ class Value:
     Args:
         role: where it comes from.
         shape, device, requires_grad: those of the tensor.
-        content: the tensor without its graph; None for a result.
+        content: the tensor without its graph; None if an operation has returned it.
         is_copy: whether `content` is a copy, which the script cannot change.
-        operation: the operation that has returned a result.
+        operation: the operation that has returned it.
         writes: the operations that have changed it in place. A view shares its base's list.
     """
 
@@ -59,7 +60,7 @@ class Operation:
         has_grad: whether gradients were enabled.
         autocast: the type of device and the dtype of autocast; None if that was off.
         choices: the recorded values of the operands that are masks or indices, and results.
-        is_choice: whether all its results are masks or indices.
+        is_choice: whether all its results are masks or indices that depend on a layer's output.
     """
 
     number: int
@@ -86,10 +87,10 @@ class Operation:
         device, dtype = self.autocast or ("cpu", None)
         autocast = torch.autocast(device, dtype, enabled=self.autocast is not None)
         with torch.set_grad_enabled(self.has_grad), autocast:
-            return results_of(self.function, args, self.function(*args, **kwargs))
+            return flat_results(self.function, args, self.function(*args, **kwargs))
 
 
-def results_of(function: Callable[..., Any], args: Sequence[Any], result: Any) -> list[Any]:
+def flat_results(function: Callable[..., Any], args: Sequence[Any], result: Any) -> list[Any]:
     """Returns a call's flattened results; for an assignment, the tensor that it changes."""
     is_assignment = getattr(function, "__name__", "") == "__setitem__"
     return [args[0]] if is_assignment else flatten(result)[0]
@@ -103,24 +104,32 @@ def _copy_if_generator(argument: Any) -> Any:
 
 
 class Head:
-    """The operations on which a loss depends.
+    """The operations on which a tensor depends, such as a loss.
 
     Attributes:
+        is_empty: whether there are none.
         inputs: the tensors that enter them, in the order of their first use.
+        direct_inputs: those among them that enter an operation on the layers' outputs.
     """
 
-    def __init__(self, loss: Value) -> None:
-        self._loss = loss
+    def __init__(self, result: Value) -> None:
+        self._result = result
         operations: set[Operation] = set()
-        pending = [loss]
+        pending = [result]
         while pending:
             value = pending.pop()
             new = {*filter(None, [value.operation, *value.writes])} - operations
             operations |= new
             pending += (operand for operation in new for operand in operation.operands)
         self._operations = sorted(operations, key=lambda operation: operation.number)
-        values = [*(value for each in self._operations for value in each.operands), loss]
+        values = [*(value for each in self._operations for value in each.operands), result]
+        self.is_empty = not operations
         self.inputs = [value for value in dict.fromkeys(values) if value.operation is None]
+        direct = {result}
+        for operation in operations:
+            if any(value.role not in (Role.SAMPLES, Role.DATA) for value in operation.operands):
+                direct.update(operation.operands)
+        self.direct_inputs = [value for value in self.inputs if value in direct]
         # A result is dropped after its last use, since it may be as large as a model's logits.
         self._last_uses = {value: each for each in self._operations for value in each.operands}
         self._results: dict[Operation, list[Value]] = {}
@@ -129,7 +138,7 @@ class Head:
                 self._results.setdefault(value.operation, []).append(value)
 
     def run(self, inputs: Mapping[Value, Tensor], keeps_choices: bool) -> Tensor:
-        """Returns the loss for these inputs, which it may change in place.
+        """Returns the result for these inputs, which it may change in place.
 
         Args:
             inputs: a tensor for each of `inputs`.
@@ -148,16 +157,17 @@ class Head:
             _check_indices(operation, tensors)
             results = operation.run(tensors)
             tensors |= {value: results[value.index] for value in self._results.get(operation, ())}
-            for value in {*operation.operands} - {self._loss}:
+            for value in {*operation.operands} - {self._result}:
                 if self._last_uses[value] is operation:
                     del tensors[value]
-        return tensors[self._loss]
+        return tensors[self._result]
 
 
 def _check_indices(operation: Operation, tensors: Mapping[Value, Tensor]) -> None:
     """Raises before a GPU would, since a GPU is unusable after an index that is out of range."""
     operands = operation.operands
     has_other_size = any(tensors[value].shape != value.shape for value in operands)
-    data = (tensors[value] for value in operands if value.role is Role.DATA)
+    unchanged = (value for value in operands if tensors[value].shape == value.shape)
+    data = (tensors[value] for value in unchanged if value.role in (Role.DATA, Role.SAMPLES))
     if has_other_size and any(t.dim() and t.dtype in (torch.int32, torch.int64) for t in data):
         raise IndexError("the indices were computed for a tensor of another size")

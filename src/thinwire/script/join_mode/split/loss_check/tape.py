@@ -1,13 +1,13 @@
-"""Records the operations between a model's layers and its losses.
+"""Records the operations between a batch, a model's layers, and its losses.
 
 A *layer* is any operation that combines a parameter with other tensors. A record begins anew at
-each layer's output, and ends at the next layer, so only the heads of the losses stay in memory.
+each layer's output, and ends at the next layer, so a model's activations do not stay in memory.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Any, NamedTuple
@@ -20,13 +20,24 @@ from thinwire.base import host
 from thinwire.base.private_apis.module_calls import flatten
 from thinwire.base.private_apis.operations import OperationWatch, is_custom_function, is_view
 from thinwire.base.private_apis.torch import is_capturing, is_transformed, untransformed
+from thinwire.script.join_mode.split.at_model.rows import length_of
 from thinwire.script.join_mode.split.graph import Output, is_function_of_weights
-from thinwire.script.join_mode.split.loss_check.head import Head, Operation, Role, Value, results_of
+from thinwire.script.join_mode.split.loss_check.head import (
+    Head,
+    Operation,
+    Role,
+    Value,
+    flat_results,
+)
+from thinwire.script.join_mode.split.script_frames import line_of_unread_library, script_line
 from thinwire.script.join_mode.split.terms import LossGraph
 from thinwire.script.join_mode.watch.roles import local_ranks
 
 MAX_ELEMENTS_ON_GPU = 1 << 22
 """The copy of a larger tensor is kept on the host, since the script may need the GPU's memory."""
+MAX_LAYER_INPUTS = 16
+READS = ("item", "tolist", "numpy", "__array__", "__bool__", "__int__", "__float__", "__index__")
+"""The methods by which values leave torch, so that no record shows what becomes of them."""
 
 
 class _Operand(NamedTuple):
@@ -42,17 +53,30 @@ class _Operand(NamedTuple):
         return self.role is Role.WEIGHT or (self.role is Role.DATA and self.tensor.numel() == 1)
 
 
+class LayerInput(NamedTuple):
+    """The operations that have prepared the input of a layer or a model, and where it is called."""
+
+    head: Head
+    place: str
+
+
 class Tape:
     """Records heads while its `watch` is on.
 
     Attributes:
         watch: reports the script's operations.
         samples: the number of samples in the batch.
+        layer_inputs: the inputs that the script has prepared, until they are checked.
+        doubt: why later steps may do something else with their samples; "" if nothing says so.
+        has_checked_call: whether a call of a model is known to add up.
     """
 
     def __init__(self) -> None:
         self.watch = OperationWatch(self._observe)
         self.samples = 0
+        self.layer_inputs: list[LayerInput] = []
+        self.doubt = ""
+        self.has_checked_call = False
         self._numbers = count()
         self._values: Any = WeakIdKeyDictionary()
 
@@ -60,6 +84,9 @@ class Tape:
         """Stops recording, and forgets all operations."""
         self.watch.stop()
         self._values.clear()
+        self.layer_inputs = []
+        self.doubt = ""
+        self.has_checked_call = False
 
     def head_of(self, loss: Tensor) -> Head:
         """Returns the recorded operations on which a loss depends."""
@@ -76,6 +103,26 @@ class Tape:
             if was_on:
                 self.watch.start()
 
+    def add_batch(self, batch: Any) -> None:
+        """Records a loader's batch, if each of its tensors has a row for each sample."""
+        leaves = flatten({**batch} if isinstance(batch, Mapping) else batch)[0]
+        tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
+        with self.paused():
+            if all(length_of(t) == self.samples and not t.requires_grad for t in tensors):
+                self._begin_at(tensors, Role.SAMPLES)
+
+    def add_arguments(self, arguments: Sequence[Any]) -> None:
+        """Records what a model is about to get. The watch must be paused."""
+        operands = (self._operand(each) for each in arguments if isinstance(each, Tensor))
+        self._add_layer_inputs(operands, (Role.SAMPLES, Role.RESULT))
+
+    def _add_layer_inputs(self, operands: Iterable[_Operand], roles: Container[Role]) -> None:
+        for operand in operands:
+            has_room = len(self.layer_inputs) < MAX_LAYER_INPUTS
+            if operand.value is not None and operand.role in roles and has_room:
+                head = Head(operand.value)
+                self.layer_inputs += [] if head.is_empty else [LayerInput(head, script_line())]
+
     def add_outputs(self, outputs: Any, are_constant: Sequence[bool]) -> None:
         """Records what a model has returned, if the parts of that call are known to add up.
 
@@ -83,6 +130,7 @@ class Tape:
             outputs: the result of the call.
             are_constant: for each of its leaves, whether it is independent of the samples.
         """
+        self.has_checked_call = True
         for output, is_constant in zip(flatten(outputs)[0], are_constant, strict=False):
             if not isinstance(output, Tensor):
                 continue
@@ -100,12 +148,20 @@ class Tape:
         is_collective = str(getattr(function, "__module__", "")).startswith("torch.distributed")
         if is_collective or all(operand.role is Role.DATA for operand in operands):
             return function(*args, **kwargs)
+        if getattr(function, "__name__", "") in READS and operands[0].role is Role.SAMPLES:
+            place = line_of_unread_library()
+            self.doubt = self.doubt or (place and f"{place} reads the samples' values")
+        if _is_lookup(operands):  # Its table may be a whole dataset, which must not be copied.
+            result = function(*args, **kwargs)
+            if length_of(result) == self.samples:
+                self._begin_at([result], Role.SAMPLES)
+            return result
         # The operation may change its operands in place, so they are copied first.
         if not any(operand.role is Role.WEIGHT for operand in operands):
             with suppress(RuntimeError):
                 operands = [each._replace(value=self._value_of(each)) for each in operands]
         result = function(*args, **kwargs)
-        results = results_of(function, args, result)
+        results = flat_results(function, args, result)
         if any(map(torch.is_tensor, results)):
             # A lazy or nested tensor has no shape. What is computed from it counts as unknown.
             with suppress(RuntimeError, ValueError):
@@ -126,12 +182,14 @@ class Tape:
             return
         has_weight = any(each.role is Role.WEIGHT and each.tensor.numel() > 1 for each in operands)
         if self._is_layer(function, has_weight, outputs):
+            self._add_layer_inputs(operands, (Role.SAMPLES,))
             # A residual stream would otherwise keep the outputs of all its layers.
             earlier = [each.tensor for each in operands if each.role is Role.RESULT]
             self._begin_at([*earlier, *outputs], Role.OUTPUT)
             return
         values = {id(each.tensor): self._value_of(each) for each in operands}
-        is_choice = all(map(_is_discrete, outputs))
+        is_of_batch = _are_of_batch(operands)
+        is_choice = not is_of_batch and all(map(_is_discrete, outputs))
         used = (each.tensor for each in operands if each.role is Role.RESULT and not is_choice)
         device = operands[0].tensor.device.type
         casts = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)  # type: ignore[attr-defined, unused-ignore]
@@ -145,7 +203,7 @@ class Tape:
             choices={values[id(t)]: _copy_of(t) for t in used if _is_discrete(t)},
             is_choice=is_choice,
         )
-        self._add_results(operation, values, results)
+        self._add_results(operation, values, results, Role.SAMPLES if is_of_batch else Role.RESULT)
 
     def _is_layer(
         self, function: Callable[..., Any], has_weight: bool, outputs: Sequence[Tensor]
@@ -166,13 +224,13 @@ class Tape:
                 self._values[tensor] = _input(tensor, role)
 
     def _add_results(
-        self, operation: Operation, values: Mapping[int, Value], results: Sequence[Any]
+        self, operation: Operation, values: Mapping[int, Value], results: Sequence[Any], role: Role
     ) -> None:
         """Records an operation's results. `values` has its operands, by their tensors' IDs."""
         for index, tensor in enumerate(results):
             if not isinstance(tensor, Tensor):
                 continue
-            value = Value(Role.RESULT, (*tensor.shape,), tensor.device, tensor.requires_grad)
+            value = Value(role, (*tensor.shape,), tensor.device, tensor.requires_grad)
             value.operation = operation
             value.index = index
             if id(tensor) in values:
@@ -209,6 +267,19 @@ class Tape:
         if operand.role not in (Role.DATA, Role.WEIGHT):
             self._values[operand.tensor] = value
         return value
+
+
+def _are_of_batch(operands: Sequence[_Operand]) -> bool:
+    return all(each.role in (Role.SAMPLES, Role.DATA) for each in operands)
+
+
+def _is_lookup(operands: Sequence[_Operand]) -> bool:
+    """Returns whether the batch's indices may select from a large tensor."""
+    has_table = any(
+        o.role is Role.DATA and o.tensor.numel() > MAX_ELEMENTS_ON_GPU for o in operands
+    )
+    has_indices = any(o.role is Role.SAMPLES and _is_discrete(o.tensor) for o in operands)
+    return has_table and has_indices and _are_of_batch(operands)
 
 
 def _is_discrete(tensor: Tensor) -> bool:

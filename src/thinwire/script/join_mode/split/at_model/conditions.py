@@ -1,0 +1,132 @@
+"""Finds the code of a script that runs only in some steps, and so escapes a first step's check."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Iterator, Mapping
+from numbers import Number
+from typing import Any
+
+from torch import Tensor, nn
+
+from thinwire.coordination.machine.inputs import is_of_user
+from thinwire.script.join_mode.split.at_model.source import (
+    changing_names,
+    function_of,
+    name_of,
+    names_seen_by,
+    value_of,
+)
+
+Branch = ast.If | ast.IfExp
+OPTIONS = ("args", "opt", "cfg")
+"""The usual names of a script's parsed command line."""
+_SETTINGS = (*OPTIONS, "config", "hparams")
+_STRUCTURE_TESTS = (ast.Is, ast.IsNot, ast.In, ast.NotIn)
+_STRUCTURE_CALLS = ("isinstance", "hasattr", "is_tensor", "is_available", "dim", "len")
+
+
+class Conditions:
+    """Judges the tests of one function.
+
+    Args:
+        function: the function, or a whole script.
+        file: the name of its file.
+        values: the present values of the names that it sees.
+    """
+
+    def __init__(self, function: ast.AST, file: str, values: Mapping[str, Any]) -> None:
+        self._values = values
+        self._changing_names = changing_names(file)
+        loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
+        self._set_in_loops = {name for loop in loops for name in _stored_names(loop)}
+
+    def outcome(self, test: ast.expr) -> bool | None:
+        """Returns the value of a test such as `args.verbose`; None if it may change."""
+        if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And):
+            return False if False in map(self.outcome, test.values) else None
+        try:
+            return bool(eval(ast.unparse(test), {**self._values})) if self._is_fixed(test) else None
+        except TypeError:
+            return None
+
+    def _is_fixed(self, node: ast.expr) -> bool:
+        """Returns whether an expression compares only constants, options, and fixed globals."""
+        if isinstance(node, ast.Compare):
+            return all(map(self._is_fixed, [node.left, *node.comparators]))
+        is_option = isinstance(node, ast.Attribute) and name_of(node.value) in OPTIONS
+        is_global = isinstance(node, ast.Name) and node.id not in self._changing_names
+        value = value_of(node, self._values)
+        is_words = isinstance(value, list | tuple) and {*map(type, value)} == {str}
+        is_plain = isinstance(value, bool | str) or is_words
+        return isinstance(node, ast.Constant) or ((is_option or is_global) and is_plain)
+
+    def varies(self, node: ast.AST) -> bool:
+        """Returns whether a test depends on a count, a random number or a tensor's values."""
+        if isinstance(node, ast.Compare) and isinstance(node.ops[0], _STRUCTURE_TESTS):
+            return False
+        if isinstance(node, ast.Compare) and any(map(_is_text, node.comparators)):
+            return False  # Such a test selects a mode, or a phase.
+        if isinstance(node, ast.Call):
+            return name_of(node.func) not in _STRUCTURE_CALLS
+        if isinstance(node, ast.Name | ast.Attribute):
+            return self._variable_varies(node)
+        return any(map(self.varies, ast.iter_child_nodes(node)))
+
+    def _variable_varies(self, node: ast.Name | ast.Attribute) -> bool:
+        if any(name_of(each) in (*_SETTINGS, "shape", "ndim") for each in ast.walk(node)):
+            return False
+        if isinstance(node, ast.Name) and node.id not in self._changing_names:
+            return False
+        if name_of(node) in self._set_in_loops and isinstance(node, ast.Name):
+            return True
+        unknown = object()
+        value = value_of(node, self._values, unknown)
+        is_number = isinstance(value, Number | Tensor) and not isinstance(value, bool)
+        return is_number or value is unknown
+
+    def optional_values(self, branch: Branch) -> list[ast.expr]:
+        """Returns the values that a branch computes only in some steps."""
+        if not self.varies(branch.test):
+            return []
+        first, second = (_values_in(side) for side in (branch.body, branch.orelse))
+        return [
+            *(value for text, value in first.items() if text not in second),
+            *(value for text, value in second.items() if text not in first),
+        ]
+
+
+def _values_in(side: ast.expr | Iterable[ast.stmt]) -> dict[str, ast.expr]:
+    """Returns what one side of a branch assigns, returns or appends, by its source."""
+    if isinstance(side, ast.expr):
+        return {ast.unparse(side): side}
+    nodes = (node for statement in side for node in ast.walk(statement))
+    kinds = ast.Assign | ast.AugAssign | ast.AnnAssign | ast.Return | ast.Expr
+    values = (node.value for node in nodes if isinstance(node, kinds))
+    return {ast.unparse(value): value for value in values if value is not None}
+
+
+def _is_text(node: ast.expr) -> bool:
+    return isinstance(node, ast.Constant) and isinstance(node.value, str)
+
+
+def _stored_names(scope: ast.AST) -> Iterator[str]:
+    names = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
+    return (name.id for name in names if isinstance(name.ctx, ast.Store))
+
+
+def why_loss_changes(model: nn.Module) -> str:
+    """Returns how the user's code in a model gives its loss other terms in some steps, or ""."""
+    for module in {type(each): each for each in model.modules()}.values():
+        forward = type(module).forward
+        code = getattr(forward, "__code__", None)
+        if code is None or not is_of_user(code.co_filename):
+            continue
+        if (function := function_of(code)) is None:
+            continue
+        values = names_seen_by(forward) | {"self": module}
+        conditions = Conditions(function, code.co_filename, values)
+        for branch in (node for node in ast.walk(function) if isinstance(node, Branch)):
+            if "loss" in ast.unparse(branch).lower() and conditions.optional_values(branch):
+                return f"line {branch.lineno} of {code.co_filename} changes the loss in some steps"
+    return ""

@@ -1,0 +1,68 @@
+"""Parses the source of a script's functions, and looks up the names in it."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType
+from typing import Any
+
+Function = ast.FunctionDef | ast.Module
+
+
+def function_of(code: CodeType) -> Function | None:
+    """Returns the tree of a function or a script; None if its source cannot be read."""
+    tree = _parsed("".join(linecache.getlines(code.co_filename)))
+    if tree is None or code.co_name == "<module>":
+        return tree
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
+            first_line = min([node.lineno, *(each.lineno for each in node.decorator_list)])
+            if first_line == code.co_firstlineno:
+                return node
+    return None
+
+
+@lru_cache(32)
+def _parsed(source: str) -> ast.Module | None:
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # Python has reported these when it ran the file.
+        return ast.parse(source) if source else None
+    return None
+
+
+def changing_names(file: str) -> set[str]:
+    """Returns the variables that a file sets in a loop or a function, and its arguments."""
+    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
+    scopes = (
+        node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
+    )
+    nodes = [node for scope in scopes for node in ast.walk(scope)]
+    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
+    return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
+
+
+def names_seen_by(function: Any) -> dict[str, Any]:
+    """Returns a function's globals, and the variables of its closure."""
+    return {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+
+
+def name_of(node: ast.AST) -> str:
+    """Returns the name of a variable or an attribute; "" for any other node."""
+    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
+
+
+def value_of(node: ast.expr, values: Mapping[str, Any], default: Any = None) -> Any:
+    """Returns the value of a variable or an attribute, without running a property."""
+    if isinstance(node, ast.Name):
+        return values.get(node.id, default)
+    if isinstance(node, ast.Attribute) and (owner := value_of(node.value, values)) is not None:
+        with suppress(Exception):
+            is_property = isinstance(getattr(type(owner), node.attr, None), property)
+            return default if is_property else getattr(owner, node.attr)
+    return default
