@@ -134,7 +134,7 @@ COUPLINGS = {
     "mixed samples": "F.cross_entropy(model(mixup(x)), y)",
     "the hardest samples": "F.cross_entropy(out, y, reduction='none').topk(4)[0].mean()",
     "counted labels": "F.cross_entropy(out, y, 1 / torch.ones(5).index_add(0, y, x[:, 0].abs()))",
-    "weights from NumPy": "F.cross_entropy(out, y, torch.Tensor(np.histogram(y.numpy(), 5)[0]))",
+    "NumPy weights": "F.cross_entropy(out, y, 1 + torch.Tensor(np.histogram(y.numpy(), 5)[0]))",
 }
 """Terms that a part of a batch computes differently."""
 INSIDE = {
