@@ -79,6 +79,23 @@ def test_a_loader_that_feeds_two_ranks_has_two_whole_batches_per_step() -> None:
     assert [steps.takes_whole("loader", 2, ranks=2) for _ in range(7)] == [True] * 6 + [False]
 
 
+@pytest.mark.parametrize(
+    ("seconds", "whole_steps"),
+    [([4, 4.2, 4, 4], 1), ([9, 4, 4, 4], 2), ([4, 30, 4, 4], 3), ([0.1] * 4, 3)],
+)
+def test_long_steps_are_whole_only_until_two_agree(seconds, whole_steps) -> None:
+    steps = WholeSteps()
+    steps.first_step_ends(1000, 2, True)
+    times = StepTimes()
+    while any([steps.takes_whole("loader", 0), steps.takes_whole("loader", 0)]):
+        times.add(TimedStep(1.0, seconds=seconds[1 + len(times.steps)]))
+        steps.follow_times(seconds[0], times.steps)
+    assert len(times.steps) == whole_steps
+    for _ in range(3):
+        times.add(TimedStep(0.5, seconds=0.6 * seconds[-1]))
+    assert times.whole() == (pytest.approx(seconds[-1], rel=0.1), True)
+
+
 def test_neither_our_work_nor_one_slow_step_lengthens_the_few_whole_steps() -> None:
     times = StepTimes()
     for seconds, own in ((0.11, 0.0), (0.24, 0.18), (0.06, 0.0)):

@@ -11,6 +11,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +22,7 @@ from thinwire.base import host
 from thinwire.kernels import gradient_format as form
 from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.gradient_format import BLOCK, QUARTER_SHIFT, TILE_BLOCKS, Sections
+from thinwire.kernels.operands import Operands
 
 TENSOR, START, STRIDE, BLOCKS, SHIFT, FIRST = range(6)
 """The columns of `Tiling.table`. Block j of a tile begins at the element START + j * STRIDE of its
@@ -153,8 +155,12 @@ def check_arguments(
     if bits not in form.LEVELS:
         raise ValueError(f"bits is {bits!r}: choose from {form.BITS}")
     lengths = pending.tiling.lengths
-    _check(pending.gradients, PARAM_DTYPES, lengths)
-    _check(pending.residuals, (torch.bfloat16,), lengths)
+    for tensors, dtypes in (
+        (pending.gradients, PARAM_DTYPES),
+        (pending.residuals, (torch.bfloat16,)),
+    ):
+        if not (isinstance(tensors, Operands) and tensors.fit(dtypes, lengths)):
+            _check(tensors, dtypes, lengths)
     _check([skip], (torch.bool,), [len(lengths)])
     blocks = pending.tiling.blocks
     for sections in (*pending.addends, *bodies):
@@ -176,7 +182,7 @@ def _check(
 
 def device_of(pending: PendingGradient) -> torch.device:
     """Returns the device of a pending gradient's tensors."""
-    tensors = (*pending.residuals, *pending.gradients)
+    tensors = chain(pending.residuals, pending.gradients)
     return next((tensor.device for tensor in tensors if tensor is not None), host.CPU)
 
 

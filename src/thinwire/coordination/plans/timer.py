@@ -33,6 +33,8 @@ KERNEL_POLL = 1e-3
 KEPT_STEPS = 32
 MIN_STEPS = 3
 """The minimum number of steps for a meaningful timing."""
+LONG_TIMING = 2.0
+"""Fewer whole steps suffice if they take so many seconds, since jitter then matters little."""
 MIN_STEPS_OF_MEAN = 8
 """The minimum number of steps for a mean. With fewer, a one-time cost would distort it."""
 PAUSE_FACTOR = 2.5
@@ -159,9 +161,9 @@ class StepTimes:
 
     def _has_only_whole_steps(self) -> bool:
         steps = self.steps
-        if len(steps) < MIN_STEPS or steps[-1].fraction != 1:
+        if not (steps and steps[-1].fraction == 1 and all(step.fraction == 1 for step in steps)):
             return False
-        return all(step.fraction == 1 for step in steps)
+        return len(steps) >= MIN_STEPS or sum(step.seconds for step in steps) >= LONG_TIMING
 
     @property
     def solo_steps(self) -> int:

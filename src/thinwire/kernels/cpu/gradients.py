@@ -71,6 +71,7 @@ from thinwire.kernels.gradient_tiles import (
     check_arguments,
     with_sent,
 )
+from thinwire.kernels.operands import Operands
 
 _MAGNITUDE = conventions.MAGNITUDE
 _ROUNDER = np.float32(1.5 * 2**23)
@@ -572,21 +573,24 @@ class _Call:
     """The arrays through which a kernel reaches a pending gradient."""
 
     def __init__(self, pending: PendingGradient, skip: Tensor | None = None) -> None:
+        gradients = Operands.of(pending.gradients)
         # Not every processor converts float16, and few people train with it on one.
-        self.gradients = [
-            g.float() if g is not None and g.dtype is torch.float16 else g
-            for g in pending.gradients
-        ]
+        self.has_copies = torch.float16 in gradients.dtypes
+        if self.has_copies:
+            gradients = Operands(
+                g.float() if g is not None and g.dtype is torch.float16 else g for g in gradients
+            )
+        self.gradients = gradients
         self._tiling = pending.tiling
-        rows = (
-            [0 if g is None else g.data_ptr() for g in self.gradients],
-            [4 if g is None else g.itemsize for g in self.gradients],
-            [0 if r is None else r.data_ptr() for r in pending.residuals],
-            pending.tiling.lengths,
-            [False] * len(self.gradients) if skip is None else skip.tolist(),
-        )
+        places = np.zeros((_SKIP + 1, len(gradients)), np.int64)
+        places[_GRADIENT] = gradients.addresses
+        places[_ITEM_BYTES] = gradients.item_bytes
+        places[_RESIDUAL] = Operands.of(pending.residuals).addresses
+        places[_LENGTH] = pending.tiling.lengths
+        if skip is not None:
+            places[_SKIP] = skip.numpy()
         factor = np.float32(float(pending.factor))
-        self._shared = np.array(rows, np.int64), factor, _addresses(pending.addends)
+        self._shared = places, factor, _addresses(pending.addends)
 
     def run(self, function: Callable[..., None], *arguments: object) -> None:
         """Calls a kernel for all tiles, in several threads if there are many."""
@@ -639,6 +643,8 @@ def apply_gradients(
         _apply_tiles, _addresses(decoded), len(bodies), sent_index, bits, form.LEVELS[bits].knee,
         np.float32(scaling.factor), np.float32(float(scaling.loss_scale)),
     )  # fmt: skip
+    if not call.has_copies:
+        return
     for gradient, written in zip(pending.gradients, call.gradients, strict=True):
         if gradient is not written and gradient is not None and written is not None:
             gradient.detach().copy_(written)

@@ -19,7 +19,7 @@ from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.sync.costs.choice import Width, choose
 from thinwire.sync.gradients.partition import MAX_BUCKETS, MIN_BUCKET
-from thinwire.sync.gradients.widths import LADDER, SAFE_BITS, WIDTHS, gradient_bytes, is_low_rank
+from thinwire.sync.gradients.widths import LADDER, WIDTHS, gradient_bytes, is_low_rank
 
 DEFAULT_MIN_BITS = 1
 """The width that most fine-tunings tolerate. A forecast without a trial assumes it."""
@@ -169,15 +169,17 @@ def expected_overlap(last_pass: float, entries: int) -> HiddenTransfer:
 
 
 def sizes_of_probe(entries: int) -> list[int]:
-    """Returns the sizes in bytes of a probe's transfers, which grow up to a gradient's size.
+    """Returns the sizes in bytes of a probe's transfers, which grow up to the widest gradient's.
+
+    A smaller probe might fit into a rate limiter's burst, and make that width seem free.
 
     Example:
-        >>> sizes_of_probe(2_560_000)
-        [5312, 21250, 85000, 340000, 1360000]
+        >>> sizes_of_probe(640_000)
+        [5078, 20312, 81250, 325000, 1300000]
     """
     sizes = [
         max(
-            min(gradient_bytes(entries, SAFE_BITS), waits.MAX_PROBE),
+            min(gradient_bytes(entries, max(LADDER)), waits.MAX_PROBE),
             8 * max(1, int(waits.MIN_PROBE)),
         )
     ]

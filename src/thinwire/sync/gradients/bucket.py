@@ -23,6 +23,7 @@ from thinwire.errors import ConfigError
 from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.kernels.gradient_tiles import Factor
+from thinwire.kernels.operands import Operands
 from thinwire.sync.gradients.partition import Piece
 
 RESIDUAL_DTYPE = torch.bfloat16
@@ -59,6 +60,7 @@ class Bucket:
 
     Attributes:
         residuals: for each piece, its slice of its tensor's residual.
+        residual_operands: the same, for kernels.
         entries: the number of elements of the pieces, each rounded up to whole blocks.
         device: the device of the residuals and of the bodies.
     """
@@ -69,6 +71,7 @@ class Bucket:
         self.is_unbiased = is_unbiased
         self.pieces = pieces
         self.residuals = [residuals[piece.tensor][piece.span] for piece in pieces]
+        self.residual_operands = Operands(self.residuals)
         self.entries = BLOCK * sum(blocks_of(piece.shape.entries) for piece in pieces)
         self.device = self.residuals[0].device
         # Whether the bucket holds only a part of a tensor.
@@ -82,21 +85,10 @@ class Bucket:
         if self._is_split:
             (whole,), (piece,) = gradients, self.pieces
             gradients = [None if whole is None else whole.detach().reshape(-1)[piece.span]]
-        device = self.device
-        # Keep None, and any tensor that kernels can use as it is. Copy all others.
-        tensors = [
-            g
-            if g is None
-            or (
-                type(g) is Tensor
-                and g.dtype in PARAM_DTYPES
-                and g.device == device
-                and g.is_contiguous()
-            )
-            else self._copy_of(g)
-            for g in gradients
-        ]
-        return BucketGradient(tensors, factor)
+        operands = Operands(gradients)
+        if not operands.are_plain(PARAM_DTYPES, self.device):
+            operands = Operands(g if g is None else self._for_kernel(g) for g in gradients)
+        return BucketGradient(operands, factor)
 
     @contextmanager
     def writing(
@@ -124,12 +116,16 @@ class Bucket:
             if gradient is not written and gradient is not None and written is not None:
                 self._write_back(gradient.detach(), written)
 
-    def _copy_of(self, gradient: Tensor) -> Tensor:
+    def _for_kernel(self, gradient: Tensor) -> Tensor:
+        """Returns a gradient itself if kernels can use it as it is, and otherwise a copy."""
         if gradient.is_sparse:
             raise ConfigError(
                 "a gradient has become sparse after the first step, and only dense ones can be "
                 "averaged. Pass sparse=False, or take local steps with --sync updates"
             )
+        is_plain = type(gradient) is Tensor and gradient.dtype in PARAM_DTYPES
+        if is_plain and gradient.device == self.device and gradient.is_contiguous():
+            return gradient
         dtype = gradient.dtype if gradient.dtype in PARAM_DTYPES else torch.float32
         return torch.empty(gradient.shape, dtype=dtype, device=self.device).copy_(gradient.detach())
 

@@ -383,7 +383,8 @@ BucketCodec = DenseCodec | LowRankCodec
 def _pending(
     bucket: Bucket, tiling: Tiling, gradient: BucketGradient, addends: Sequence[Sections] = ()
 ) -> PendingGradient:
-    return PendingGradient(tiling, gradient.tensors, bucket.residuals, gradient.factor, addends)
+    residuals = bucket.residual_operands
+    return PendingGradient(tiling, gradient.tensors, residuals, gradient.factor, addends)
 
 
 def _encode(bucket: Bucket, pending: PendingGradient, bits: int) -> Tensor:

@@ -6,9 +6,14 @@ machines compute the same gradient in these steps, and the model is the same as 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from math import isclose
 from typing import NamedTuple
 
-from thinwire.coordination.plans.timer import MIN_STEPS
+from thinwire.coordination.plans.timer import LONG_TIMING, MIN_STEPS, TimedStep
+
+AGREEMENT = 0.2
+"""Two steps whose times differ by less than this share contain no warm-up."""
 
 
 class _Countdown(NamedTuple):
@@ -56,6 +61,23 @@ class WholeSteps:
         self._has_whole_start = was_whole
         self._countdowns = {}
         return True
+
+    def follow_times(self, first_seconds: float, steps: Sequence[TimedStep]) -> None:
+        """Ends the whole steps early, once two long ones have taken the same time.
+
+        Args:
+            first_seconds: the duration of the training's first step.
+            steps: the steps that have been timed since.
+        """
+        if len(steps) >= MIN_STEPS or sum(step.seconds for step in steps) < LONG_TIMING:
+            return
+        seconds = [first_seconds, *(step.seconds - step.own for step in steps)]
+        is_whole = all(step.fraction == 1 for step in steps)
+        if is_whole and self._batches_of_step and isclose(*seconds[-2:], rel_tol=AGREEMENT):
+            self._countdowns = {
+                loader: left._replace(whole_batches=left.whole_batches % self._batches_of_step)
+                for loader, left in self._countdowns.items()
+            }
 
     def record_seconds(self, seconds: float) -> None:
         """Keeps the duration of a whole step, unless it is 0."""

@@ -176,6 +176,10 @@ class SyncSession:
             plan = data.step_sampler.valid_plan(total.plan)
             steps = trained.counter.steps
             stepper.gradient_is_complete(trained.number, steps, total.fraction, plan.number)
+        # Ranks have different times, but must cut their batches alike.
+        if total.fraction == 1 and self.ranks.in_group and self.ranks.size == 1:
+            timed_steps = self.replica.estimator.times.steps
+            data.splitter.whole_steps.follow_times(data.splitter.first_step_seconds, timed_steps)
         return total
 
     def _fast_forward(self, optimizer: Optimizer, total: StepTotal) -> StepOutcome:
