@@ -26,7 +26,7 @@ the count that it is divided by.
     scalars.py    assembles the whole step's loss, even from parts with different terms
     addends.py    finds each term's contribution to the loss
     decisions.py  detects a script that makes decisions based on its loss
-    script_frames.py  the script's stack frames, and their scalar tensors
+    script_frames.py  the script's stack frames, and their scalar tensors; source.py parses them
     methods.py    lets `reads` and `addends` see a script's scalars
     other_parts.py  asks the other machines for their divisors and losses
 

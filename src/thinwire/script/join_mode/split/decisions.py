@@ -9,16 +9,14 @@ differ still apply.
 from __future__ import annotations
 
 import ast
-import inspect
 import re
-import textwrap
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
-from types import CodeType, FrameType
+from types import CodeType
 from typing import Any
 
 from thinwire.script.join_mode.split.counts import SHOWS
 from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside, scalars_in
+from thinwire.script.join_mode.split.source import function_of
 from thinwire.script.loops import COMPREHENSIONS
 
 COLLECTS = ("append", "extend", "update", "add")
@@ -42,7 +40,8 @@ def place_of_decision(nodes: Collection[Any]) -> str:
             continue
         losses = {name for name, t in scalars_in(frame).items() if t.grad_fn in nodes}
         flow = LossFlow(holders, losses, frame.f_lineno, is_returned)
-        flow.follow(_frame_statements(frame))
+        if (function := function_of(frame.f_code)) is not None:
+            flow.follow(function.body)
         if flow.decides_at:
             return f"line {flow.decides_at} of {frame.f_code.co_filename}"
         is_returned = flow.returns
@@ -58,15 +57,6 @@ def monitored_training_metric(names: Iterable[object]) -> str:
 
 def _is_local(name: str, code: CodeType) -> bool:
     return name in code.co_varnames[code.co_argcount :]  # An argument may be the caller's object.
-
-
-def _frame_statements(frame: FrameType) -> list[ast.stmt]:
-    with suppress(OSError, TypeError, SyntaxError, ValueError, RecursionError, Warning):
-        lines, first = inspect.getsourcelines(frame)
-        tree = ast.increment_lineno(ast.parse(textwrap.dedent("".join(lines))), max(0, first - 1))
-        is_function = frame.f_code.co_name != "<module>"
-        return list(getattr(tree.body[0], "body", [])) if is_function else tree.body
-    return []
 
 
 class LossFlow:

@@ -5,7 +5,7 @@ share of the samples. The script gets whole outputs, computes the whole loss, an
 gradient for all rows. Each machine continues the backward pass with its own.
 
     loop.py       reads a loop's source, to find out whether it can tell a part from a batch
-    source.py     parses that source, and conditions.py finds what runs only in some steps
+    conditions.py  finds the code that runs only in some steps
     rows.py       the rows of a call's arguments
     state.py      undoes what a forward pass does to a module and to the random generators
     check.py      checks once that a call's parts add up to the whole call

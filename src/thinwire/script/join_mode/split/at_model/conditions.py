@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import ast
+import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Number
 from typing import Any
 
 from torch import Tensor, nn
 
-from thinwire.coordination.machine.inputs import is_of_user
-from thinwire.script.join_mode.split.at_model.source import (
+from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
+from thinwire.script.join_mode.split.source import (
     changing_names,
     function_of,
     name_of,
@@ -116,11 +117,12 @@ def _stored_names(scope: ast.AST) -> Iterator[str]:
 
 
 def why_loss_changes(model: nn.Module) -> str:
-    """Returns how the user's code in a model gives its loss other terms in some steps, or ""."""
+    """Returns how a model's source gives its loss other terms in some steps, or ""."""
     for module in {type(each): each for each in model.modules()}.values():
-        forward = type(module).forward
+        forward = inspect.unwrap(inspect.getattr_static(type(module), "forward"))
         code = getattr(forward, "__code__", None)
-        if code is None or not is_of_user(code.co_filename):
+        # These packages' models choose their losses by fixed settings, such as `num_labels`.
+        if code is None or str(forward.__module__).partition(".")[0] in ("torch", *OWN_TRAINERS):
             continue
         if (function := function_of(code)) is None:
             continue

@@ -22,15 +22,15 @@ from thinwire.base.callers import package_of
 from thinwire.base.private_apis.python import names_of
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.at_model.conditions import Branch, Conditions
-from thinwire.script.join_mode.split.at_model.source import (
+from thinwire.script.join_mode.split.counts import SHOWS
+from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS, frames_outside
+from thinwire.script.join_mode.split.source import (
     Function,
     function_of,
     name_of,
     names_seen_by,
     value_of,
 )
-from thinwire.script.join_mode.split.counts import SHOWS
-from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS, frames_outside
 
 MAX_DEPTH = 4
 SIZES = ("size", "shape", "numel", "nelement", "len")

@@ -12,7 +12,8 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-Function = ast.FunctionDef | ast.Module
+Definition = ast.FunctionDef | ast.AsyncFunctionDef
+Function = Definition | ast.Module
 
 
 def function_of(code: CodeType) -> Function | None:
@@ -21,7 +22,7 @@ def function_of(code: CodeType) -> Function | None:
     if tree is None or code.co_name == "<module>":
         return tree
     for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
+        if isinstance(node, Definition) and node.name == code.co_name:
             first_line = min([node.lineno, *(each.lineno for each in node.decorator_list)])
             if first_line == code.co_firstlineno:
                 return node
