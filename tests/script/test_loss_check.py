@@ -2,7 +2,7 @@
 
 import copy
 import random
-from concurrent.futures import ThreadPoolExecutor  # noqa: F401
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -182,6 +182,35 @@ def test_a_loss_that_cannot_be_repeated_is_in_doubt(checks):
     model, batch = made(1, 8)
     text = "ThreadPoolExecutor(1).submit(F.cross_entropy, out, y).result()"
     assert not step(checks, text, model, *batch).is_certain
+
+
+def test_a_model_may_be_given_the_count_of_the_batchs_labels(checks):
+    x, y, mask = made(1, 8)[1]
+    checks.batch_arrives((x, y, mask), len(x))
+    arguments = [x + 1, mask.sum()]
+    with checks.tape.paused():
+        checks.tape.add_arguments(arguments)
+    assert len(checks.tape.layer_inputs) == 1
+
+
+def test_a_mean_of_an_earlier_sweep_is_a_constant(checks):
+    model, batch = made(1, 8)
+    model.mean = 0
+    for seed in range(20):
+        earlier = made(seed, 8)[1]
+        checks.batch_arrives(earlier, 8)
+        model.mean = model.mean + earlier[0].mean(0)
+    checks.sweep_begins()
+    assert step(checks, "F.cross_entropy(model(x - model.mean), y)", model, *batch) is None
+
+
+def test_a_thread_that_loads_batches_leaves_the_watch_alone(checks):
+    batch = made(1, 8)[1]
+    checks.batch_begins(8)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(checks.batch_arrives, batch, 8).result()
+        assert not pool.submit(torch.overrides.has_torch_function, [batch[0]]).result()
+    assert torch.overrides.has_torch_function([batch[0]])
 
 
 def test_the_check_leaves_no_trace(checks):

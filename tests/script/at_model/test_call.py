@@ -148,7 +148,6 @@ def test_a_survivor_computes_the_rows_of_a_dead_machine(job):
     survivor = two_machines(Link(is_up=False))[0]
     loss, gradient = whole_step(job)
     assert survivor.step(job) == pytest.approx(loss)
-    assert survivor.calls[0].has_unchecked_loss == (job is a_rare_term)
     for call in survivor.calls:
         call.add_gradients({0: 1 - 1 / survivor.fraction, 1: 1}, [*survivor.models.parameters()])
     torch.testing.assert_close(gradient_of(survivor.models), gradient)

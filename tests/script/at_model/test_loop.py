@@ -5,6 +5,7 @@ from argparse import Namespace
 
 import pytest
 
+from thinwire.script.join_mode.split.at_model.conditions import place_of_optional_term
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks, why_step_looks
 
 SCRIPT = """
@@ -46,6 +47,9 @@ BLIND = [
     "if step > 10: loss = loss / 2",
     "if teacher is not None: loss = loss + distance(out, teacher(x))",
     "if WEIGHT > 0 and args.weight > 0: loss = loss + distance(out, y)",
+    "mean = loss.item(); best = mean if mean < best else best",
+    "if step % 9 == 0:\n            for x, y in held_out: score = criterion(model(x), y)",
+    "if mixup is not None: x, y = mixup(x, y)",
     "x = x.half() if x.dim() == 4 else x",
 ]
 KEEPS = [
@@ -76,6 +80,9 @@ WITHIN_A_BATCH = [
     "loss = loss + (out[y == 1].mean() if (y == 1).any() else 0)",
     "if step > 10: loss = loss + distance(out, y)",
     "loss = loss + (distance(out, y) if step % 4 else 0)",
+    "if step > 10: loss += info_nce(out)",
+    "term = pair_loss(out); loss = loss + (term if step > 10 else 0)",
+    "x, y = augment(x, y)",
     "if random.random() < 0.5: x, y = mixup(x, y)",
     "loss = criterion(out, y, torch.tensor(class_weights(y.cpu().numpy())))",
     "loss = criterion(out, y, torch.tensor(class_weights(y.tolist())))",
@@ -93,6 +100,8 @@ def reason_for(line, file, script=SCRIPT, **options):
     linecache.checkcache(str(file))
     names = {"loader": loader, "args": Namespace(save_images=False), "MODE": "train"}
     names["__name__"] = "__main__"
+    names["mixup"] = None
+    names["augment"] = Namespace(transforms=[type("MixUp", (), {})()])
     exec(compile(file.read_text(), str(file), "exec"), names)
     return loader.reason
 
@@ -195,3 +204,41 @@ def test_a_callback_of_lightning_is_read_like_a_step(line, looks, tmp_path):
     trainer = lightning.Trainer(callbacks=names["Counter"](), accelerator="cpu", barebones=True)
     trainer.strategy.connect(lightning.LightningModule())
     assert loop_of(trainer, must_be_exact=True).why_looks.startswith("line 6 ") == looks
+
+
+MODEL = """
+from torch import nn
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.steps = 0
+        self.weight = 0.1
+
+    def forward(self, x, y, is_regular=True, return_dict=None):
+        loss = criterion(x, y)
+        {}
+        return loss
+
+    def step_ends(self):
+        self.steps += 1
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "is_optional"),
+    [
+        ("if not return_dict: return (loss,)", False),
+        ("if self.weight > 0: loss += self.weight * penalty(x)", False),
+        ("if is_regular and y is not None: loss = loss + penalty(x)", False),
+        ("if self.steps > 100: loss += penalty(x)", True),
+        ("if (y > 3).any(): loss = loss + penalty(x[y > 3])", True),
+        ("loss = loss + (penalty(x) if self.steps else 0)", True),
+    ],
+)
+def test_a_term_that_a_model_adds_only_in_some_steps_is_found(line, is_optional, tmp_path):
+    file = tmp_path / "model.py"
+    file.write_text(MODEL.format(line))
+    names = {"__name__": "model"}
+    exec(compile(file.read_text(), str(file), "exec"), names)
+    assert place_of_optional_term(names["Model"]()) == f"line 12 of {file}" * is_optional

@@ -66,6 +66,7 @@ class BatchCutter:
         # Parts that are being loaded, and loaded parts that Accelerate still holds back.
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
+        splitter.loss_checks.sweep_begins()
 
     def begin_amid_sweep(self, loading: int) -> None:
         """Accounts for `loading` whole batches in flight, and for the batches read ahead."""

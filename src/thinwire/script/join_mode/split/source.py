@@ -48,6 +48,14 @@ def changing_names(file: str) -> set[str]:
     return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
 
 
+def changing_attributes(file: str) -> set[str]:
+    """Returns the attributes that a file sets outside a constructor."""
+    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
+    constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") == "__init__")
+    nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
+    return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}
+
+
 def names_seen_by(function: Any) -> dict[str, Any]:
     """Returns a function's globals, and the variables of its closure."""
     return {**function.__globals__, **inspect.getclosurevars(function).nonlocals}

@@ -116,12 +116,14 @@ class LossGraph:
         opaque = (node for node in self.scalars if isinstance(node, BackwardCFunction))
         return bool(self.of_samples) or any(Output(node).shape == () for node in opaque)
 
-    def ignore_weights(self, up_to: float) -> None:
+    def ignore_weights(self, up_to: float, of_sums: bool = True) -> None:
         """Makes backward passes treat each small weight of a term as 1, as a warm-up later may."""
+        sums = [] if of_sums else [term for term in self.terms if term.entries is None]
+        excluded = {factor.node for term in sums for factor in term.factors}
         for factor in (factor for node in self.scalars for factor in scalar_factor(node)):
             # A tensor may be a statistic of the batch, whose changes must show.
             limit = 0 if isinstance(factor.value, Tensor) else up_to
-            if not factor.divides and -limit <= factor.value <= limit:
+            if not (factor.divides or factor.node in excluded) and -limit <= factor.value <= limit:
                 factor.node.register_hook(_pass_through)
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:

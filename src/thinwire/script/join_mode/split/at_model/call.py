@@ -109,8 +109,6 @@ class SplitCall:
 
     Attributes:
         has_same_inputs: False once a note has shown that another machine has another batch.
-        has_unchecked_loss: whether some part's loss had other terms than in the check. Each machine
-            has then computed the whole call.
     """
 
     def __init__(
@@ -125,7 +123,6 @@ class SplitCall:
     ) -> None:
         self.shares = shares
         self.has_same_inputs = True
-        self.has_unchecked_loss = False
         self._module = module
         self._call = call
         self._arguments = arguments
@@ -155,7 +152,7 @@ class SplitCall:
         parts = self._scalars_of_parts(outputs)
         form = self._layout.form
         if form and any(part.form not in (0, form) for part in parts.values()):
-            self.has_unchecked_loss = True
+            # The loss has a term that the check has not seen, so each machine computes all rows.
             return self._call_again(lambda tensor: tensor, min(shares.rows))
         scalars = self._whole_scalars(parts)
         for index, (own, kind) in enumerate(zip([*outputs], kinds, strict=True)):

@@ -237,7 +237,8 @@ class _Passes:
         with suppress(RuntimeError, TypeError):
             for index, loss in losses.items():
                 with outside_write_logs():
-                    LossGraph(loss).ignore_weights(up_to=0)
+                    # A sum times zero is the usual way to give unused parameters a gradient.
+                    LossGraph(loss).ignore_weights(up_to=0, of_sums=False)
                 grads = grad(loss, self._params, retain_graph=True, materialize_grads=True)
                 strided = (g.flatten()[:: g.numel() // GRADIENT_ENTRIES | 1] for g in grads)
                 samples[index] = torch.cat([each.float().to(loss.device) for each in strided])

@@ -20,6 +20,7 @@ from thinwire.script.join_mode.split.at_model.check import (
     NotSeparable,
     check_call,
 )
+from thinwire.script.join_mode.split.at_model.conditions import place_of_optional_term
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
@@ -88,17 +89,17 @@ class CallChecks:
             self.cut = self.cut or cut
         return layout
 
-    def withdraw(self, module: nn.Module, arguments: Arguments) -> None:
-        """Leaves further calls of this kind whole, so that the module's submodules are tried."""
-        self._layouts[module][arguments.signature] = None
-
     def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         if is_inside("torch.utils.checkpoint"):
             self._refuse(module, arguments, NotSeparable("runs inside a checkpoint"))
             return None
         start_time = REAL.monotonic()
         try:
-            return check_call(module, call, arguments)
+            layout = check_call(module, call, arguments)
+            # The source decides this, so that a machine that joins at another step agrees.
+            if layout.form and (place := place_of_optional_term(module)):
+                raise NotAdditive(f"adds a term to its loss only in some steps, in {place}")
+            return layout
         except NotAdditive as error:
             self._refuse(module, arguments, error)
             return None

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
 from thinwire.script.join_mode.split.source import (
+    changing_attributes,
     changing_names,
     function_of,
     name_of,
@@ -39,6 +40,8 @@ class Conditions:
     def __init__(self, function: ast.AST, file: str, values: Mapping[str, Any]) -> None:
         self._values = values
         self._changing_names = changing_names(file)
+        self._changing_attributes = changing_attributes(file)
+        self._flags = {*_flags_of(function)}
         loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
         self._set_in_loops = {name for loop in loops for name in _stored_names(loop)}
 
@@ -83,6 +86,14 @@ class Conditions:
             return True
         unknown = object()
         value = value_of(node, self._values, unknown)
+        if (
+            isinstance(node, ast.Attribute)
+            and not isinstance(value, Tensor)
+            and value is not unknown
+        ):
+            return node.attr in self._changing_attributes
+        if value is unknown and name_of(node) in self._flags:
+            return False
         is_number = isinstance(value, Number | Tensor) and not isinstance(value, bool)
         return is_number or value is unknown
 
@@ -107,6 +118,18 @@ def _values_in(side: ast.expr | Iterable[ast.stmt]) -> dict[str, ast.expr]:
     return {ast.unparse(value): value for value in values if value is not None}
 
 
+def _flags_of(function: ast.AST) -> Iterator[str]:
+    """Yields the arguments whose default is a truth value."""
+    if not isinstance(function, ast.FunctionDef):
+        return
+    arguments = function.args
+    positional = zip(reversed(arguments.args), reversed(arguments.defaults), strict=False)
+    by_keyword = zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
+    for argument, default in (*positional, *by_keyword):
+        if isinstance(default, ast.Constant) and isinstance(default.value, bool):
+            yield argument.arg
+
+
 def _is_text(node: ast.expr) -> bool:
     return isinstance(node, ast.Constant) and isinstance(node.value, str)
 
@@ -116,8 +139,8 @@ def _stored_names(scope: ast.AST) -> Iterator[str]:
     return (name.id for name in names if isinstance(name.ctx, ast.Store))
 
 
-def why_loss_changes(model: nn.Module) -> str:
-    """Returns how a model's source gives its loss other terms in some steps, or ""."""
+def place_of_optional_term(model: nn.Module) -> str:
+    """Returns the line at which a model adds a term to its loss only in some steps; "" if none."""
     for module in {type(each): each for each in model.modules()}.values():
         forward = inspect.unwrap(inspect.getattr_static(type(module), "forward"))
         code = getattr(forward, "__code__", None)
@@ -128,7 +151,24 @@ def why_loss_changes(model: nn.Module) -> str:
             continue
         values = names_seen_by(forward) | {"self": module}
         conditions = Conditions(function, code.co_filename, values)
+        terms = _added_terms(function)
         for branch in (node for node in ast.walk(function) if isinstance(node, Branch)):
-            if "loss" in ast.unparse(branch).lower() and conditions.optional_values(branch):
-                return f"line {branch.lineno} of {code.co_filename} changes the loss in some steps"
+            if not terms.isdisjoint(conditions.optional_values(branch)):
+                return f"line {branch.lineno} of {code.co_filename}"
     return ""
+
+
+def _added_terms(function: ast.AST) -> set[ast.AST]:
+    """Returns all expressions in the statements that add something to a loss."""
+    terms: set[ast.AST] = set()
+    target: ast.expr
+    for node in ast.walk(function):
+        if isinstance(node, ast.AugAssign):
+            target = node.target
+        elif isinstance(node, ast.Assign) and isinstance(node.value, ast.BinOp):
+            target = node.targets[0]
+        else:
+            continue
+        if "loss" in ast.unparse(target).lower():
+            terms.update(ast.walk(node.value))
+    return terms

@@ -11,7 +11,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from enum import IntEnum
 from types import CodeType, FrameType
 from typing import Any, TypeGuard
@@ -45,6 +45,7 @@ _SUMMARIES = REDUCTIONS | MIXTURES | {"Counter"}
 _TOTALS = ("sum", "total", "count")
 """The usual attributes of a meter that grow with its samples."""
 _LOSS_FUNCTION = re.compile(r"(?i)loss|criteri|entropy|kl_div|objective")
+_MIXES = re.compile(r"(?i)mixup|cutmix")
 _TIME = re.compile(r"(?i)time|elapsed|second|duration|\bdt\b|perf_counter|monotonic")
 _SETTINGS = ("dtype", "device", "ndim", "is_cuda")
 
@@ -170,6 +171,9 @@ class _Reader:
         self._nodes = [*ast.walk(function)]
         self._conditions = Conditions(function, file, values)
         self._losses = {name for node in self._nodes for name in _backward_roots(node)}
+        self._in_losses = _assigned_to(self._losses, self._nodes)
+        # The values that are computed only in some steps, as far as their branches have been read.
+        self._optional_values: set[ast.expr] = set()
 
     def read(self, taints: Mapping[str, Taint], fields: Iterable[str] = ()) -> Taint:
         """Returns the taint of the function's result.
@@ -190,6 +194,7 @@ class _Reader:
         """Reads a function that gets a batch in these arguments, and returns its loss."""
         results = (node.value for node in self._nodes if isinstance(node, ast.Return))
         self._losses |= {result.id for result in results if isinstance(result, ast.Name)}
+        self._in_losses = _assigned_to(self._losses, self._nodes)
         self.read(dict.fromkeys(batch, Taint.ROWS), batch)
 
     def _looks(self, node: ast.stmt | ast.expr, action: str) -> Looks:
@@ -202,6 +207,8 @@ class _Reader:
             self._statement(statement)
 
     def _statement(self, node: ast.stmt) -> None:
+        if isinstance(value := getattr(node, "value", None), ast.expr) and not _only_shows(node):
+            self._check_if_optional(value)
         if isinstance(node, ast.For | ast.While):
             self._loop(node)
         elif isinstance(node, ast.If):
@@ -263,11 +270,17 @@ class _Reader:
 
     def _check_branch(self, branch: Branch) -> None:
         self._test(branch.test)
-        values = [] if self._has_whole_batches else self._conditions.optional_values(branch)
-        for value in values:
-            is_shown = isinstance(value, ast.Call) and SHOWS.search(name_of(value.func))
-            if not is_shown and self._reads_rows(value):
-                raise self._looks(value, "uses the samples only in some steps")
+        if not self._has_whole_batches:
+            self._optional_values.update(self._conditions.optional_values(branch))
+
+    def _check_if_optional(self, value: ast.expr) -> None:
+        """Raises if a value that the first step may lack could couple the samples."""
+        if value not in self._optional_values:
+            return
+        names = {node.id for node in ast.walk(value) if isinstance(node, ast.Name)} - self._losses
+        adds_term = value in self._in_losses and Taint.LOSS in map(self._taints.get, names)
+        if adds_term or self._reads_rows(value):
+            raise self._looks(value, "uses the samples only in some steps")
 
     def _reads_rows(self, node: ast.AST) -> bool:
         """Returns whether an expression needs the samples' values, and not just their number."""
@@ -419,6 +432,8 @@ class _Reader:
             return Taint.NONE
         if isinstance(node, ast.IfExp):
             self._check_branch(node)
+            self._check_if_optional(node.body)
+            self._check_if_optional(node.orelse)
         if isinstance(node, ast.NamedExpr):
             self._bind(node.target, self._taint(node.value))
         if isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp):
@@ -454,6 +469,8 @@ class _Reader:
             return Taint.TOTAL  # Any statistic of the list may have gone into it.
         if taint < Taint.ROWS:
             return taint
+        if _may_mix(value_of(call.func, self._values)) and not self._has_whole_batches:
+            raise self._looks(call, "mixes the samples of a batch")
         if name == "item" and isinstance(call.func, ast.Attribute):
             return Taint.LOSS if "loss" in name_of(call.func.value) else Taint.TOTAL
         if name == "tolist" and self._is_field(call.func):
@@ -526,6 +543,28 @@ class _Reader:
             target = target.forward
         code = getattr(target, "__code__", None) if inspect.isroutine(target) else None
         return target if code is not None and is_of_user(code.co_filename) else None
+
+
+def _only_shows(statement: ast.stmt) -> bool:
+    call = statement.value if isinstance(statement, ast.Expr) else None
+    return isinstance(call, ast.Call) and bool(SHOWS.search(name_of(call.func)))
+
+
+def _assigned_to(names: Container[str], nodes: Iterable[ast.AST]) -> set[ast.AST]:
+    """Returns all expressions in the values that are assigned or added to some variables."""
+    values: set[ast.AST] = set()
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AugAssign):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            values.update(ast.walk(node.value) if name_of(target) in names else ())
+    return values
+
+
+def _may_mix(function: Any) -> bool:
+    """Returns whether an object applies Mixup or CutMix, perhaps by chance and not at once."""
+    inner = getattr(function, "transforms", ())
+    has_inner = isinstance(inner, list | tuple | nn.ModuleList) and any(map(_may_mix, inner))
+    return has_inner or bool(_MIXES.search(type(function).__name__))
 
 
 def _is_rate(node: ast.AST) -> TypeGuard[ast.BinOp]:

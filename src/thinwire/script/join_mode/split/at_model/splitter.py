@@ -21,7 +21,6 @@ from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.at_model.call import Shares, SplitCall, is_split_output
 from thinwire.script.join_mode.split.at_model.check import Kind
 from thinwire.script.join_mode.split.at_model.checks import CallChecks
-from thinwire.script.join_mode.split.at_model.conditions import why_loss_changes
 from thinwire.script.join_mode.split.at_model.peers import CallPeers
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 from thinwire.script.join_mode.split.loss_check.checks import LossChecks
@@ -167,10 +166,7 @@ class ModelSplit(Split):
                 generators = checksum_of_states()
                 split = SplitCall(module, call, arguments, layout, shares, self._peers, generators)
                 self._calls.split = [*self._calls.split[-MAX_CALLS:], split]
-                outputs = split.run()
-                if split.has_unchecked_loss:
-                    self.checks.withdraw(module, arguments)
-                return outputs
+                return split.run()
         return call(*args, **kwargs)  # Its submodules may still be split.
 
     def _whole_call(self, module: nn.Module, call: Call, args: Any, kwargs: Any) -> Any:
@@ -184,8 +180,6 @@ class ModelSplit(Split):
                 tape.add_arguments(arguments.leaves)
                 outputs = call(*args, **kwargs)
                 tape.add_outputs(outputs, [kind is Kind.SAME for kind in layout.kinds])
-                if layout.form:
-                    tape.doubt = tape.doubt or why_loss_changes(module)
                 return outputs
         return call(*args, **kwargs)
 

@@ -152,7 +152,7 @@ def _isolated(head: Head) -> Iterator[None]:
         stack.callback(set_host_states, host_states())
         stack.enter_context(outside_transforms())
         stack.enter_context(torch.enable_grad())
-        for device in {value.device for value in head.inputs}:
+        for device in head.devices:
             stack.enter_context(seeded(generators_of(device), 0))
             if torch.amp.is_autocast_available(device.type):  # type: ignore[attr-defined, unused-ignore]
                 stack.enter_context(torch.autocast(device.type, enabled=False))

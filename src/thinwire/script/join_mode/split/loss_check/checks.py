@@ -20,6 +20,8 @@ from thinwire.script.join_mode.split.script_frames import script_line
 
 RECORDED_PASSES = 4
 """The number of backward passes that are recorded in a first step, or to find a loss again."""
+MAX_UNUSED_BATCHES = 8
+"""The number of batches that are followed without a backward pass. Each may stay in memory."""
 Kind = tuple[str, ...]
 """The names of the operations that put a loss together from its terms."""
 
@@ -54,6 +56,7 @@ class LossChecks:
         self._has_recorded = False
         self._is_first_step = True
         self._head: Head | None = None
+        self._unused_batches = 0
 
     def training_begins(self) -> None:
         """Forgets the losses of the previous training."""
@@ -61,8 +64,17 @@ class LossChecks:
         self.passes_left = RECORDED_PASSES
         self._is_first_step = True
 
+    def sweep_begins(self) -> None:
+        """Forgets the batches of an earlier sweep, which may have computed the data's mean."""
+        if current_thread() is main_thread():
+            self.tape.forget_batches()
+            self._unused_batches = 0
+
     def batch_arrives(self, batch: Any, samples: int) -> None:
         """Follows a batch from its loader, which may be long before the script gets it."""
+        if current_thread() is not main_thread() or self._unused_batches >= MAX_UNUSED_BATCHES:
+            return
+        self._unused_batches += 1
         self.batch_begins(samples)
         if self.tape.watch.is_on:
             self.tape.add_batch(batch)
@@ -98,6 +110,7 @@ class LossChecks:
         self.tape.layer_inputs = []
         self.seconds += REAL.monotonic() - start_time
         self.passes_left -= 1
+        self._unused_batches = 0
         is_done = not self._is_first_step and bool(self.kinds) and all(self.kinds.values())
         if finding is not None or is_done or not self.passes_left:
             self.stop()
@@ -130,6 +143,6 @@ def _check(head: Head, tape: Tape) -> Finding | None:
     except Unchecked as error:
         return Finding(f"{loss} may compare its samples, and {error}", is_certain=False)
     # Without a checked call, it is most likely the model itself that has read its inputs.
-    if tape.doubt and tape.has_checked_call:
-        return Finding(tape.doubt, is_certain=False)
+    if tape.library_read and tape.has_checked_call:
+        return Finding(f"{tape.library_read} reads the samples' values", is_certain=False)
     return None

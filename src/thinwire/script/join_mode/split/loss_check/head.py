@@ -108,6 +108,7 @@ class Head:
 
     Attributes:
         is_empty: whether there are none.
+        devices: where they run.
         inputs: the tensors that enter them, in the order of their first use.
         direct_inputs: those among them that enter an operation on the layers' outputs.
     """
@@ -123,6 +124,7 @@ class Head:
             pending += (operand for operation in new for operand in operation.operands)
         self._operations = sorted(operations, key=lambda operation: operation.number)
         values = [*(value for each in self._operations for value in each.operands), result]
+        self.devices = {value.device for value in values}
         self.is_empty = not operations
         self.inputs = [value for value in dict.fromkeys(values) if value.operation is None]
         direct = {result}

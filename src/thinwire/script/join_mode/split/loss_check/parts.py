@@ -28,7 +28,14 @@ class Rows(NamedTuple):
 
 
 def rows_of_samples(inputs: Sequence[Value], samples: int) -> dict[Value, Rows]:
-    """Returns the rows of those inputs that the loader has yielded."""
+    """Returns the rows of those inputs that the loader has yielded.
+
+    Other samples may not fit an output without a row for each sample, such as that of the selected
+    tokens. An index could then be out of range, which a GPU does not survive. So none is returned.
+    """
+    shapes = (value.shape for value in inputs if value.role is Role.OUTPUT and value.shape)
+    if not all(samples in shape[:2] for shape in shapes):
+        return {}
     rows = Rows(0, _regular_parts(samples, samples))
     fields = (value for value in inputs if value.role is Role.SAMPLES)
     return {value: rows for value in fields if value.shape[0] == samples}

@@ -67,7 +67,7 @@ class Tape:
         watch: reports the script's operations.
         samples: the number of samples in the batch.
         layer_inputs: the inputs that the script has prepared, until they are checked.
-        doubt: why later steps may do something else with their samples; "" if nothing says so.
+        library_read: where a library has read the samples' values; "" if none has.
         has_checked_call: whether a call of a model is known to add up.
     """
 
@@ -75,7 +75,7 @@ class Tape:
         self.watch = OperationWatch(self._observe)
         self.samples = 0
         self.layer_inputs: list[LayerInput] = []
-        self.doubt = ""
+        self.library_read = ""
         self.has_checked_call = False
         self._numbers = count()
         self._values: Any = WeakIdKeyDictionary()
@@ -85,7 +85,7 @@ class Tape:
         self.watch.stop()
         self._values.clear()
         self.layer_inputs = []
-        self.doubt = ""
+        self.library_read = ""
         self.has_checked_call = False
 
     def head_of(self, loss: Tensor) -> Head:
@@ -111,9 +111,16 @@ class Tape:
             if all(length_of(t) == self.samples and not t.requires_grad for t in tensors):
                 self._begin_at(tensors, Role.SAMPLES)
 
+    def forget_batches(self) -> None:
+        """Treats whatever the script has computed from earlier batches as constants."""
+        for tensor, value in [*self._values.items()]:
+            if value.role is Role.SAMPLES:
+                del self._values[tensor]
+
     def add_arguments(self, arguments: Sequence[Any]) -> None:
         """Records what a model is about to get. The watch must be paused."""
-        operands = (self._operand(each) for each in arguments if isinstance(each, Tensor))
+        # A number may be a count of the batch's labels, by which the model divides its loss.
+        operands = (self._operand(each) for each in arguments if length_of(each) > 1)
         self._add_layer_inputs(operands, (Role.SAMPLES, Role.RESULT))
 
     def _add_layer_inputs(self, operands: Iterable[_Operand], roles: Container[Role]) -> None:
@@ -149,8 +156,7 @@ class Tape:
         if is_collective or all(operand.role is Role.DATA for operand in operands):
             return function(*args, **kwargs)
         if getattr(function, "__name__", "") in READS and operands[0].role is Role.SAMPLES:
-            place = line_of_unread_library()
-            self.doubt = self.doubt or (place and f"{place} reads the samples' values")
+            self.library_read = self.library_read or line_of_unread_library()
         if _is_lookup(operands):  # Its table may be a whole dataset, which must not be copied.
             result = function(*args, **kwargs)
             if length_of(result) == self.samples:
