@@ -1,9 +1,22 @@
-"""The modules of TRL that thinwire knows by name.
+"""The names in TRL that thinwire knows.
 
-If one is renamed, its trainer gathers metrics from all ranks at every step. Results stay the same,
-and `ThinwireCallback` warns of steps that communicate.
+If a module is renamed, its trainer gathers metrics from all ranks at every step. Results stay the
+same, and `ThinwireCallback` warns of steps that communicate.
 """
+
+from typing import Any
 
 ONLY_FOR_LOGS = tuple(f"trl.trainer.{name}_trainer" for name in ("sft", "dpo", "reward", "rloo"))
 """The TRL modules whose `compute_loss` gathers only metrics for logging. The KTO and GRPO modules
 also gather terms of their loss."""
+
+
+def token_count(trainer: Any) -> int:
+    """Returns what a trainer logs as `num_tokens`; 0 if it has no such count under this name."""
+    return int(getattr(trainer, "_total_train_tokens", 0))
+
+
+def set_token_count(trainer: Any, tokens: int) -> None:
+    """Replaces a `token_count` above 0, also in the metrics that wait to be logged."""
+    trainer._total_train_tokens = tokens
+    getattr(trainer, "_metrics", {}).get("train", {})["num_tokens"] = [tokens]

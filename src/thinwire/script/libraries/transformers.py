@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from thinwire.base.command import command_options
+from thinwire.base.private_apis.trl import set_token_count, token_count
 from thinwire.script.libraries.torch import (
     after_init,
     follower,
@@ -114,7 +115,13 @@ class JoinedCallback:
             for rounds in follower().rounds:
                 for callback in rounds.on_training_pass:
                     callback(inputs)
-            return original_step(model, inputs, *args, **kwargs)
+            tokens_before = token_count(self._trainer)
+            loss = original_step(model, inputs, *args, **kwargs)
+            if new_tokens := token_count(self._trainer) - tokens_before:
+                # TRL has seen only this part. The others' samples are taken to be as long.
+                fraction = machine_data().splitter.part.fraction or 1.0
+                set_token_count(self._trainer, tokens_before + round(new_tokens / fraction))
+            return loss
 
         @wraps(original_log)
         def patched_log(logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:

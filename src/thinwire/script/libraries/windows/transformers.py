@@ -39,7 +39,10 @@ def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
     # The class has the methods, since thinwire wraps those of the instance.
     methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
     steps = [(MethodType(method, trainer), 1) for method in methods]
-    return loop_of_trainer(loop, steps, must_be_exact)
+    loop = loop_of_trainer(loop, steps, must_be_exact)
+    if getattr(trainer.args, "include_num_input_tokens_seen", "no") not in ("no", False, None):
+        return loop._replace(why_looks="`include_num_input_tokens_seen` counts the batch's tokens")
+    return loop
 
 
 class TrainerWindows:
