@@ -122,3 +122,22 @@ def test_labels_without_a_row_for_each_sample_are_no_coupling(run, style):  # no
     assert warnings_in(logs[:1]) == warnings, logs
     assert ("split the 16 samples" in logs[0]) == (not warnings), logs
     assert run.distance(0) < 0.01
+
+
+@pytest.mark.in_ci("plain")
+@pytest.mark.parametrize("style", ["plain", "ranks"])
+def test_a_machine_that_joins_late_gets_rows_of_the_calls(looking, style):
+    looking.style = style
+    looking.steps = 200
+    Path("held").touch()
+    first = looking.listen("--speed 1 --min-bits 16 --sync gradients")
+    for _ in range(8):
+        line_with("hits", first.stdout)
+    second = looking.join("--speed 1 --min-bits 16")
+    line_with("take synchronous steps", first.stderr)
+    Path("held").unlink()
+    _, logs = ended(first, second)
+    assert re.search(AT_MODEL, " ".join(logs[1].split())), logs
+    assert int(re.findall(r"finished (\d+) synchronous steps", logs[1])[0]) > 20, logs
+    assert warnings_in(logs) == set(), logs
+    assert looking.distance(0, 1) < 0.003
