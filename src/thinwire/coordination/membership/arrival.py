@@ -19,7 +19,7 @@ from thinwire.coordination.membership.peers import Peers, optimizer_folder, part
 from thinwire.coordination.membership.rendezvous import START_TIMEOUT
 from thinwire.coordination.membership.standby import POLL_INTERVAL, stand_by
 from thinwire.coordination.membership.waits import FIRST_REMINDER, OFFLINE_AFTER
-from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
+from thinwire.coordination.store.calls import StoreCoroutine, next_poll, now
 
 ASSUMED_LINK = 50e6 / 8
 """The assumed link bandwidth in bytes per second, before any link has been measured."""
@@ -121,8 +121,9 @@ class Arrival:
         """Polls until `awaited` returns no machines or the time is up; logs a long wait once."""
         start_time = yield from now()
         reminder = FIRST_REMINDER
+        waited = 0.0
         while machines := awaited(self.channel.view().peers):
-            waited = (yield Pause(POLL_INTERVAL)) - start_time
+            waited = (yield next_poll(waited, POLL_INTERVAL)) - start_time
             if waited >= timeout:
                 return
             if waited > reminder:

@@ -23,8 +23,8 @@ from thinwire.coordination.membership.standby import POLL_INTERVAL
 from thinwire.coordination.store.calls import (
     Get,
     Names,
-    Pause,
     StoreCoroutine,
+    next_poll,
     now,
     replace_object,
 )
@@ -115,7 +115,7 @@ class OriginCheck:
             lowest = min([*machines, self.machine])
             if not awaits_first or self.machine in machines or not self._expects(lowest, waited):
                 break
-            yield Pause(POLL_INTERVAL)
+            yield next_poll(waited, POLL_INTERVAL)
         objects = yield Get(tuple(f"{folder}/{machine}" for machine in machines))
         stored = {}
         for machine, data in zip(machines, objects, strict=True):

@@ -15,7 +15,6 @@ import re
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.identity import MachineId
@@ -24,12 +23,11 @@ from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.waits import FIRST_REMINDER
 from thinwire.coordination.plans.shape import MachineShape
 from thinwire.coordination.store.calls import (
-    MIN_POLL,
     REMINDER_INTERVAL,
     Create,
     Get,
-    Pause,
     StoreCoroutine,
+    next_poll,
     now,
 )
 
@@ -96,7 +94,7 @@ def exchange_shapes(
     if identity.is_elastic:  # An elastic run waits for no machine, and refuses other shapes.
         return [shape] * identity.machines
     start_time = yield from now()
-    pauses = doubling(MIN_POLL, 1.0)
+    waited = 0.0
     next_reminder = FIRST_REMINDER
     start_wait = StartWait(identity.machines, logs)
     while None in (stored := (yield Get(names))):
@@ -104,7 +102,7 @@ def exchange_shapes(
         if identity.machine in missing:  # A new listener has replaced the one that had the shape.
             yield from store_shape()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
-        waited = (yield Pause(next(pauses))) - start_time
+        waited = (yield next_poll(waited, longest=1.0)) - start_time
         ready = identity.machines - len(missing)
         # If all hosts have failed, this machine's launcher is about to stop it.
         if identity.awaits_all and (may_come or not identity.skips_failed or ready < 2):

@@ -107,6 +107,16 @@ def now() -> StoreCoroutine[float]:
     return seconds
 
 
+def next_poll(waited: float, longest: float = MAX_POLL) -> Pause:
+    """Returns the pause after so many seconds of a wait, which lengthens it by about a tenth.
+
+    Example:
+        >>> [next_poll(waited, longest=1.0).seconds for waited in (0, 2, 60)]
+        [0.02, 0.22, 1.0]
+    """
+    return Pause(min(longest, MIN_POLL + waited / 10))
+
+
 def get(name: str) -> StoreCoroutine[bytes | None]:
     """Returns one object, or None if it is not there."""
     data: bytes | None = (yield Get((name,)))[0]

@@ -17,7 +17,6 @@ from pathlib import Path
 
 import torch
 
-from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.warning import log_warning
 from thinwire.coordination.membership.rendezvous import SpeedInfo
@@ -33,13 +32,13 @@ from thinwire.coordination.plans.shape import MachineShape
 from thinwire.coordination.plans.shares import shares_for
 from thinwire.coordination.plans.stored import read_plans, store_plans
 from thinwire.coordination.store.calls import (
-    MIN_POLL,
     Create,
     Get,
     Names,
     Pause,
     StoreCoroutine,
     get,
+    next_poll,
 )
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.local_steps.resolve import resolve
@@ -191,11 +190,10 @@ def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:
 
 def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[SpeedInfo]]:
     """Runs this machine's benchmark, and returns the results of all machines, up to a timeout."""
-    start = yield Pause(0)  # A pause returns the current time.
-    pauses = doubling(MIN_POLL, 1.0)
+    start = now = yield Pause(0)  # A pause returns the current time.
     yield SpeedInfo(0, 0, *probe.measured()).stored(machine, "probes")
     while len((yield Names("machines/probes"))) < N:
-        now = yield Pause(next(pauses))
+        now = yield next_poll(now - start, longest=1.0)
         if now - start > probe.TIMEOUT_SECONDS:
             break
     return (yield from _read_all("probes", N))

@@ -28,11 +28,10 @@ from thinwire.coordination.machine.program import Program, in_words, own_program
 from thinwire.coordination.membership.peers import Peers
 from thinwire.coordination.membership.rendezvous import START_TIMEOUT
 from thinwire.coordination.store.calls import (
-    MIN_POLL,
     Names,
-    Pause,
     StoreCoroutine,
     get,
+    next_poll,
     now,
     replace_object,
 )
@@ -233,7 +232,7 @@ def await_first_recipe(machine: int, optimizer: int, channel: Channel) -> StoreC
         recipe = yield from read_recipe(optimizer, first)
         if recipe is not None and recipe.incarnation == running[first].incarnation:
             return
-        time = yield Pause(MIN_POLL + (time - start_time) / 10)
+        time = yield next_poll(time - start_time)
 
 
 def _find_reference(

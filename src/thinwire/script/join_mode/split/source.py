@@ -29,6 +29,11 @@ def function_of(code: CodeType) -> Function | None:
     return None
 
 
+def tree_of(file: str) -> ast.Module:
+    """Returns the tree of a file, which is empty if its source cannot be read."""
+    return _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
+
+
 @lru_cache(32)
 def _parsed(source: str) -> ast.Module | None:
     with suppress(SyntaxError, ValueError), warnings.catch_warnings():
@@ -37,9 +42,9 @@ def _parsed(source: str) -> ast.Module | None:
     return None
 
 
-def changing_names(file: str) -> set[str]:
+@lru_cache(32)
+def changing_names(tree: ast.Module) -> set[str]:
     """Returns the variables that a file sets in a loop or a function, and its arguments."""
-    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
     scopes = (
         node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
     )
@@ -48,9 +53,9 @@ def changing_names(file: str) -> set[str]:
     return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
 
 
-def changing_attributes(file: str) -> set[str]:
+@lru_cache(32)
+def changing_attributes(tree: ast.Module) -> set[str]:
     """Returns the attributes that a file sets outside a constructor."""
-    tree = _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
     constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") == "__init__")
     nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
     return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}

@@ -17,6 +17,7 @@ from thinwire.script.join_mode.split.source import (
     function_of,
     name_of,
     names_seen_by,
+    tree_of,
     value_of,
 )
 
@@ -39,8 +40,8 @@ class Conditions:
 
     def __init__(self, function: ast.AST, file: str, values: Mapping[str, Any]) -> None:
         self._values = values
-        self._changing_names = changing_names(file)
-        self._changing_attributes = changing_attributes(file)
+        self._changing_names = changing_names(tree_of(file))
+        self._changing_attributes = changing_attributes(tree_of(file))
         self._flags = {*_flags_of(function)}
         loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
         self._set_in_loops = {name for loop in loops for name in _stored_names(loop)}
