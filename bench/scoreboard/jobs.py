@@ -71,7 +71,7 @@ class ScaledJob(NamedTuple):
 
 
 Job = RealJob | ScaledJob
-_LORA = ScaledJob("LoRA, 40M", 40e6, 4.0, steps=80, fixed=0.0)
+_LORA = ScaledJob("LoRA, 40M", 40e6, 4.0, steps=24, fixed=0.0)
 _QLORA = ScaledJob(
     "QLoRA of an 8B model", 20e6, 13.6, steps=12, pace=0.25, tensors=450, passes=8, has_trainer=True
 )

@@ -94,13 +94,26 @@ def probe_is_done(timings: Sequence[Timing], trip: float, seconds: float = PROBE
     """Returns whether the last transfer took `seconds` longer than the previous transfer.
 
     The last transfer's duration alone is unreliable: a lost packet delays a small transfer as much.
+    A fifth of that time suffices if it has grown with the size twice, which no single delay does.
+    Machines probe in turn, so each one's probe keeps all of them waiting.
+
+    Example:
+        >>> steady = [Timing(1000, 0.01), Timing(4000, 0.04), Timing(16_000, 0.16)]
+        >>> delayed = [Timing(1000, 0.01), Timing(4000, 0.01), Timing(16_000, 0.16)]
+        >>> probe_is_done(steady, trip=0.001), probe_is_done(delayed, trip=0.001)
+        (True, False)
     """
     if len(timings) < 2:
         return False
     before, last = timings[-2:]
+    growth = last.seconds - before.seconds
+    if len(timings) > 2:
+        expected = PROBE_GROWTH * (before.seconds - timings[-3].seconds)
+        if expected / 2 < growth < 2 * expected:
+            seconds /= 5
     # On a long link, the first trips show how TCP opens its window, and not the bandwidth.
     enough = max(seconds, min(SLOW_START_TRIPS * trip, MAX_SLOW_START))
-    return last.seconds - before.seconds > enough
+    return growth > enough
 
 
 @dataclass(frozen=True)

@@ -171,7 +171,7 @@ def expected_overlap(last_pass: float, entries: int) -> HiddenTransfer:
 def sizes_of_probe(entries: int) -> list[int]:
     """Returns the sizes in bytes of a probe's transfers, which grow up to the widest gradient's.
 
-    A smaller probe might fit into a rate limiter's burst, and make that width seem free.
+    A smaller probe may be too short to measure, and would make that width seem free.
 
     Example:
         >>> sizes_of_probe(640_000)
