@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from operator import attrgetter
-from typing import overload
 
 import numpy as np
 import torch
 from torch import Tensor
 
 
-class Operands(Sequence[Tensor | None]):
+class Operands(tuple[Tensor | None, ...]):
     """Some tensors, of which a kernel needs the same facts. None stands for zeros.
 
     A model may have thousands of tensors, so each fact is read once, and without a Python loop.
@@ -23,8 +22,7 @@ class Operands(Sequence[Tensor | None]):
     """
 
     def __init__(self, tensors: Iterable[Tensor | None]) -> None:
-        self._tensors = [*tensors]
-        self._present = [tensor for tensor in self._tensors if tensor is not None]
+        self._present = [tensor for tensor in self if tensor is not None]
         self.dtypes: set[torch.dtype] = {*map(attrgetter("dtype"), self._present)}
 
     @staticmethod
@@ -33,20 +31,7 @@ class Operands(Sequence[Tensor | None]):
         return tensors if isinstance(tensors, Operands) else Operands(tensors)
 
     def __reduce__(self) -> tuple[type[Operands], tuple[list[Tensor | None]]]:
-        return Operands, (self._tensors,)  # Copies of the tensors have other addresses.
-
-    def __len__(self) -> int:
-        return len(self._tensors)
-
-    def __iter__(self) -> Iterator[Tensor | None]:
-        return iter(self._tensors)
-
-    @overload
-    def __getitem__(self, index: int) -> Tensor | None: ...
-    @overload
-    def __getitem__(self, index: slice) -> list[Tensor | None]: ...
-    def __getitem__(self, index: int | slice) -> Tensor | list[Tensor | None] | None:
-        return self._tensors[index]
+        return Operands, ([*self],)  # Copies of the tensors have other addresses.
 
     def are_plain(self, dtypes: Collection[torch.dtype], device: torch.device) -> bool:
         """Returns whether all are ordinary contiguous tensors of these types on a device."""
@@ -59,8 +44,8 @@ class Operands(Sequence[Tensor | None]):
 
     def fit(self, dtypes: Collection[torch.dtype], lengths: Sequence[int]) -> bool:
         """Returns whether all are contiguous, of these types, and of these lengths."""
-        if len(self._present) < len(self._tensors):
-            pairs = zip(self._tensors, lengths, strict=True)
+        if len(self._present) < len(self):
+            pairs = zip(self, lengths, strict=True)
             lengths = [length for tensor, length in pairs if tensor is not None]
         return self.dtypes <= {*dtypes} and self._are_contiguous and self._lengths == [*lengths]
 
@@ -84,8 +69,8 @@ class Operands(Sequence[Tensor | None]):
 
     def _per_tensor(self, values: Iterable[int]) -> np.ndarray:
         present = np.fromiter(values, np.int64, len(self._present))
-        if len(present) == len(self._tensors):
+        if len(present) == len(self):
             return present
-        result = np.zeros(len(self._tensors), np.int64)
-        result[[tensor is not None for tensor in self._tensors]] = present
+        result = np.zeros(len(self), np.int64)
+        result[[tensor is not None for tensor in self]] = present
         return result

@@ -118,6 +118,9 @@ PATCHES = {
             "script.libraries.lightning:_patch_loops",
         ),
         Patch(
+            "TRL's count of tokens", "cover whole steps", "base.private_apis.trl:set_token_count"
+        ),
+        Patch(
             "the trainer's `evaluation_loop`, and meanwhile its `prediction_step`, "
             "`preprocess_logits_for_metrics` and the loader's `end_of_dataloader`",
             "share an evaluation among the machines",
