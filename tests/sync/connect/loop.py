@@ -32,6 +32,7 @@ def install(awaits: int = 0, dies: int = 0) -> None:
         nonlocal awaits, steps
         steps += 1
         if steps == dies:
+            time.sleep(0.3)  # Otherwise it may die with the last step's messages unsent.
             os.kill(os.getpid(), signal.SIGKILL)
         if session.manager.member.machines >= awaits or Path("go").exists():
             awaits = 0
