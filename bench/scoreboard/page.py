@@ -56,7 +56,7 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
   These runs end before the guard would allow fewer than 4 bits.
 
 *Whole run* is thinwire's speedup from the first step to the last, and *second half* that of the
-later steps. Checking a script and timing it on one machine take about as long as seven unsplit
+later steps. Checking a script and timing it on one machine take as long as four to seven unsplit
 steps, which weighs on these short runs, and most on many machines. DDP's figure is of its later
 steps. *Limit* is the speedup if the link cost nothing.
 *Learned* is the fall of the held-out loss, as a percentage of the fall on one machine."""
