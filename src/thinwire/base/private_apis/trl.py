@@ -12,7 +12,7 @@ also gather terms of their loss."""
 
 
 def token_count(trainer: Any) -> int:
-    """Returns what a trainer logs as `num_tokens`; 0 if it has no such count under this name."""
+    """Returns the count that a trainer logs as `num_tokens`; 0 if it has none."""
     return int(getattr(trainer, "_total_train_tokens", 0))
 
 

@@ -37,7 +37,7 @@ def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
 def script_line() -> str:
     """Names the line of the script that is running, even if a trainer has called it."""
     frame = next(frames_outside(TRAINERS), None)
-    return "the script" if frame is None else _line_of(frame)
+    return "the script" if frame is None else source_line(frame)
 
 
 def line_of_unread_library() -> str:
@@ -45,10 +45,11 @@ def line_of_unread_library() -> str:
     frame = next(frames_outside(()), None)
     if frame is None or is_of_user(frame.f_code.co_filename) or package_of(frame) in OWN_TRAINERS:
         return ""
-    return _line_of(frame)
+    return source_line(frame)
 
 
-def _line_of(frame: FrameType) -> str:
+def source_line(frame: FrameType) -> str:
+    """Returns the line and the file of a frame, for a message."""
     return f"line {frame.f_lineno} of {frame.f_code.co_filename}"
 
 

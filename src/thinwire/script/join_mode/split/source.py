@@ -6,7 +6,7 @@ import ast
 import inspect
 import linecache
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType
@@ -45,11 +45,11 @@ def _parsed(source: str) -> ast.Module | None:
 @lru_cache(32)
 def changing_names(tree: ast.Module) -> set[str]:
     """Returns the variables that a file sets in a loop or a function, and its arguments."""
-    scopes = (
+    scopes = [
         node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
-    )
+    ]
     nodes = [node for scope in scopes for node in ast.walk(scope)]
-    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
+    stored = {name for scope in scopes for name in stored_names(scope)}
     return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
 
 
@@ -59,6 +59,12 @@ def changing_attributes(tree: ast.Module) -> set[str]:
     constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") == "__init__")
     nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
     return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}
+
+
+def stored_names(scope: ast.AST) -> Iterator[str]:
+    """Yields the variables that are assigned within a node."""
+    names = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
+    return (name.id for name in names if isinstance(name.ctx, ast.Store))
 
 
 def names_seen_by(function: Any) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from thinwire.base import host
 from thinwire.base.host import Bytes
 from thinwire.base.private_apis.module_calls import Call, Deferred, flatten, unflatten
 from thinwire.base.private_apis.torch import eagerly, version_of
-from thinwire.script.join_mode.split.at_model.check import Kind, Layout, form_of, weight_of
+from thinwire.script.join_mode.split.at_model.check import Kind, Layout, loss_checksum, weight_of
 from thinwire.script.join_mode.split.at_model.rows import (
     Arguments,
     Positions,
@@ -79,7 +79,7 @@ class Peers(Protocol):
 
 
 class _Scalars(NamedTuple):
-    """The scalar outputs of one part: their `form_of`, and each one's value and weight."""
+    """The scalar outputs of one part: their `loss_checksum`, and each one's value and weight."""
 
     form: int = 0
     pairs: Sequence[Sequence[float]] = ()
@@ -198,7 +198,7 @@ class SplitCall:
                 [float(outputs[n].data), weight_of(divisors[n], outputs[n], len(rows), all_rows)]
                 for n in indices
             ]
-            return _Scalars(form_of(outputs), pairs)
+            return _Scalars(loss_checksum(outputs), pairs)
 
         own = describe(outputs, shares.own_rows)
         parts = {m: _Scalars(*head.scalars) for m, (head, _) in self._swap(SCALARS, own).items()}

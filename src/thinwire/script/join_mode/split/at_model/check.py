@@ -70,7 +70,7 @@ class Layout(NamedTuple):
         kinds: the kind of each leaf of the outputs.
         divisors: reads the divisor of each mean among the outputs, by the index of its leaf.
         is_random: whether the call uses torch's generators.
-        form: the `form_of` the outputs; 0 if it may change with the rows.
+        form: the `loss_checksum` of the outputs; 0 if it may change with the rows.
     """
 
     kinds: Sequence[Kind]
@@ -112,7 +112,7 @@ def weight_of(divisors: LossDivisors, scalar: Tensor, rows: int, all_rows: int) 
     return divisors.of_value(LossGraph(scalar), float(scalar.data), rows, all_rows).weight
 
 
-def form_of(outputs: Sequence[Any]) -> int:
+def loss_checksum(outputs: Sequence[Any]) -> int:
     """Returns a checksum of how the losses among some outputs are put together; 0 if unknown."""
     scalars = (each for each in outputs if torch.is_tensor(each) and not each.dim())
     kinds = [graph.kind for graph in map(LossGraph, scalars) if graph.terms]
@@ -180,7 +180,7 @@ class _Passes:
     Attributes:
         is_random: whether a pass has used torch's generators.
         divisors: see `Layout`.
-        forms: the `form_of` each pass's outputs.
+        forms: the `loss_checksum` of each pass's outputs.
     """
 
     def __init__(self, module: nn.Module, call: Call, arguments: Arguments) -> None:
@@ -222,7 +222,7 @@ class _Passes:
                 # A model that returns its loss is trained by it, and its other outputs may be huge.
                 losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
                 gradients = self._gradients(losses)
-        self.forms.add(form_of(outputs))
+        self.forms.add(loss_checksum(outputs))
         weights = {
             n: weight_of(self.divisors.setdefault(n, LossDivisors()), t, len(positions), all_rows)
             for n, t in scalars.items()

@@ -24,7 +24,7 @@ from thinwire.script.join_mode.split.at_model.conditions import place_of_optiona
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
-from thinwire.script.join_mode.split.script_frames import frames_outside, is_inside
+from thinwire.script.join_mode.split.script_frames import frames_outside, is_inside, source_line
 
 MAX_CHECKS = 16
 """The number of kinds of call that are checked for each module. Any further one stays whole."""
@@ -107,8 +107,7 @@ class CallChecks:
             self.seconds += REAL.monotonic() - start_time
 
     def _refuse(self, module: nn.Module, arguments: Arguments, error: NotAdditive) -> None:
-        caller = next(frames_outside(()))
-        place = f"line {caller.f_lineno} of {caller.f_code.co_filename}"
+        place = source_line(next(frames_outside(())))
         reason = f"the {type(module).__name__} that {place} calls {error}"
         couples_rows = not isinstance(error, NotSeparable)
         self.refusal = self.refusal or Refusal(reason, couples_rows, arguments.whole_lengths)

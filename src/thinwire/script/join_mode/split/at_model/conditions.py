@@ -17,6 +17,7 @@ from thinwire.script.join_mode.split.source import (
     function_of,
     name_of,
     names_seen_by,
+    stored_names,
     tree_of,
     value_of,
 )
@@ -42,9 +43,9 @@ class Conditions:
         self._values = values
         self._changing_names = changing_names(tree_of(file))
         self._changing_attributes = changing_attributes(tree_of(file))
-        self._flags = {*_flags_of(function)}
+        self._flags = {*_boolean_arguments(function)}
         loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
-        self._set_in_loops = {name for loop in loops for name in _stored_names(loop)}
+        self._set_in_loops = {name for loop in loops for name in stored_names(loop)}
 
     def outcome(self, test: ast.expr) -> bool | None:
         """Returns the value of a test such as `args.verbose`; None if it may change."""
@@ -110,7 +111,7 @@ class Conditions:
 
 
 def _values_in(side: ast.expr | Iterable[ast.stmt]) -> dict[str, ast.expr]:
-    """Returns what one side of a branch assigns, returns or appends, by its source."""
+    """Returns the expressions that one side of a branch evaluates, keyed by their source."""
     if isinstance(side, ast.expr):
         return {ast.unparse(side): side}
     nodes = (node for statement in side for node in ast.walk(statement))
@@ -119,7 +120,7 @@ def _values_in(side: ast.expr | Iterable[ast.stmt]) -> dict[str, ast.expr]:
     return {ast.unparse(value): value for value in values if value is not None}
 
 
-def _flags_of(function: ast.AST) -> Iterator[str]:
+def _boolean_arguments(function: ast.AST) -> Iterator[str]:
     """Yields the arguments whose default is a truth value."""
     if not isinstance(function, ast.FunctionDef):
         return
@@ -133,11 +134,6 @@ def _flags_of(function: ast.AST) -> Iterator[str]:
 
 def _is_text(node: ast.expr) -> bool:
     return isinstance(node, ast.Constant) and isinstance(node.value, str)
-
-
-def _stored_names(scope: ast.AST) -> Iterator[str]:
-    names = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
-    return (name.id for name in names if isinstance(name.ctx, ast.Store))
 
 
 def place_of_optional_term(model: nn.Module) -> str:

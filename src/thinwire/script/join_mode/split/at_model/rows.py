@@ -32,7 +32,7 @@ class Arguments:
 
     def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.leaves, self._structure = flatten((args, kwargs))
-        lengths = [length_of(leaf) for leaf in self.leaves]
+        lengths = [leading_size(leaf) for leaf in self.leaves]
         self.rows = next(filter(None, lengths), 0)
         self.cut = [index for index, length in enumerate(lengths) if length == self.rows > 0]
 
@@ -40,14 +40,15 @@ class Arguments:
     def signature(self) -> Hashable:
         """A value that is equal for calls that are cut in the same way."""
         kinds = (
-            leaf if isinstance(leaf, bool | None) else length_of(leaf) > 0 for leaf in self.leaves
+            leaf if isinstance(leaf, bool | None) else leading_size(leaf) > 0
+            for leaf in self.leaves
         )
         return (*kinds,), (*self.cut,)
 
     @property
     def whole_lengths(self) -> set[int]:
         """The first dimension of each tensor that is not cut."""
-        return {*map(length_of, self.leaves)} - {0, self.rows}
+        return {*map(leading_size, self.leaves)} - {0, self.rows}
 
     def apply(self, call: Callable[..., Any], rows_of: Callable[[Tensor], Tensor]) -> Any:
         """Makes the call, with `rows_of` each tensor that has the rows."""
@@ -58,7 +59,7 @@ class Arguments:
         return call(*args, **kwargs)
 
 
-def length_of(leaf: Any) -> int:
+def leading_size(leaf: Any) -> int:
     """Returns the first dimension of a dense tensor; 0 for anything else."""
     is_dense = isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_nested
     return int(leaf.size(0)) if is_dense and leaf.dim() else 0

@@ -44,7 +44,7 @@ SMALL_HEAD = 1 << 18
 """A head with at most this many elements in its inputs gets more trials. One trial may miss a
 coupling that only selects samples, since the other values may select the same ones."""
 OTHER_SIZES = (RuntimeError, IndexError, ValueError)
-"""What a head raises if it has used the number of elements that a mask selects as a constant."""
+"""The errors of a head that has kept the size of a masked tensor as a constant."""
 
 
 class Unchecked(Exception):
@@ -92,7 +92,7 @@ def mixes_samples(head: Head, samples: int) -> bool:
     variations = Variations(rows, samples)
 
     def run(changed: Collection[int] = (), draw: int = 0) -> Tensor:
-        copies = {value: variations.copy_of(value, changed, draw) for value in rows}
+        copies = {value: variations.varied_copy(value, changed, draw) for value in rows}
         with _isolated(head):
             return head.run(_inputs(head, copies), keeps_choices=False).detach()
 
@@ -249,7 +249,7 @@ class _Repeats:
         """
         with _isolated(self._head):
             copied = {**self._variations.rows, **self._compared}
-            copies = {value: self._variations.copy_of(value, changed, draw) for value in copied}
+            copies = {value: self._variations.varied_copy(value, changed, draw) for value in copied}
             leaves = [copies[value].requires_grad_() for value in self._compared]
             loss = self._head.run(_inputs(self._head, copies), self._keeps_choices)
             if loss.grad_fn is None:

@@ -106,7 +106,7 @@ class Variations:
         self._samples = samples
         self._bounds = {value: _bounds(value) for value in rows if value.role is not Role.SAMPLES}
 
-    def copy_of(self, value: Value, parts: Collection[int], draw: int) -> Tensor:
+    def varied_copy(self, value: Value, parts: Collection[int], draw: int) -> Tensor:
         """Returns a copy of an input. `draw` selects the other values of the given parts."""
         assert value.content is not None
         original = value.content.to(value.device)
@@ -117,8 +117,8 @@ class Variations:
             selected = rows.select(tensor, part)
             if value.role is Role.SAMPLES:
                 # Copies of a real sample are valid, and change each statistic of the batch.
-                others = rows.of_part[1 - part]
-                selected[:] = original[int(others[draw % len(others)])]
+                other_rows = rows.of_part[1 - part]
+                selected[:] = original[int(other_rows[draw % len(other_rows)])]
             elif selected.is_floating_point():
                 self._fill_randomly(selected, value, part, draw)
             else:

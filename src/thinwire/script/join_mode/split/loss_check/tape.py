@@ -20,7 +20,7 @@ from thinwire.base import host
 from thinwire.base.private_apis.module_calls import flatten
 from thinwire.base.private_apis.operations import OperationWatch, is_custom_function, is_view
 from thinwire.base.private_apis.torch import is_capturing, is_transformed, untransformed
-from thinwire.script.join_mode.split.at_model.rows import length_of
+from thinwire.script.join_mode.split.at_model.rows import leading_size
 from thinwire.script.join_mode.split.graph import Output, is_function_of_weights
 from thinwire.script.join_mode.split.loss_check.head import (
     Head,
@@ -108,7 +108,7 @@ class Tape:
         leaves = flatten({**batch} if isinstance(batch, Mapping) else batch)[0]
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
         with self.paused():
-            if all(length_of(t) == self.samples and not t.requires_grad for t in tensors):
+            if all(leading_size(t) == self.samples and not t.requires_grad for t in tensors):
                 self._begin_at(tensors, Role.SAMPLES)
 
     def forget_batches(self) -> None:
@@ -120,7 +120,7 @@ class Tape:
     def add_arguments(self, arguments: Sequence[Any]) -> None:
         """Records what a model is about to get. The watch must be paused."""
         # A number may be a count of the batch's labels, by which the model divides its loss.
-        operands = (self._operand(each) for each in arguments if length_of(each) > 1)
+        operands = (self._operand(each) for each in arguments if leading_size(each) > 1)
         self._add_layer_inputs(operands, (Role.SAMPLES, Role.RESULT))
 
     def _add_layer_inputs(self, operands: Iterable[_Operand], roles: Container[Role]) -> None:
@@ -159,7 +159,7 @@ class Tape:
             self.library_read = self.library_read or line_of_unread_library()
         if _is_lookup(operands):  # Its table may be a whole dataset, which must not be copied.
             result = function(*args, **kwargs)
-            if length_of(result) == self.samples:
+            if leading_size(result) == self.samples:
                 self._begin_at([result], Role.SAMPLES)
             return result
         # The operation may change its operands in place, so they are copied first.
