@@ -10,6 +10,8 @@ IEEE operations, or `norms` with its fixed order.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -149,12 +151,23 @@ def _step(X: Tensor, a: float, b: float, c: float) -> Tensor:
     return X.mul_(diagonal.add_(host.float_(a))[:, None]).add_(mixed)
 
 
-def round_for_exact_products(X: Tensor, along: int) -> None:
-    """Rounds X in place, so that sums of up to `TERMS` products along an axis are exact."""
+def round_for_exact_products(stacks: Sequence[Tensor]) -> None:
+    """Rounds matrices in place, so that sums of up to `TERMS` products along a column are exact.
+
+    Args:
+        stacks: each is (..., rows, columns) float32. They share some operations.
+    """
+    shapes = [torch.Size((*X.shape[:-2], 1, X.shape[-1])) for X in stacks]
+    sizes = [shape.numel() for shape in shapes]
+    scales = stacks[0].new_empty(sum(sizes))
+    parts = [*map(Tensor.view, scales.split_with_sizes(sizes), shapes)]
+    for X, largest in zip(stacks, parts, strict=True):
+        torch.amax(X.abs(), -2, keepdim=True, out=largest)
+    _powers(scales)
     # A float32 sum with this multiple of the power of two keeps only whole 64ths of that power.
     shift = 1.5 * 2**23 / 64
-    powers = _powers(X.abs().amax(along, keepdim=True))
-    X.add_(powers, alpha=shift).sub_(powers, alpha=shift)
+    for X, powers in zip(stacks, parts, strict=True):
+        X.add_(powers, alpha=shift).sub_(powers, alpha=shift)
 
 
 def _whole(X: Tensor, along: int) -> tuple[Tensor, Tensor]:

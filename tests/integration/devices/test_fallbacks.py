@@ -71,7 +71,7 @@ def test_a_card_that_cannot_run_low_rank_widths_is_given_up_at_the_start(
     monkeypatch, caplog
 ) -> None:
     expected, _ = first_mean(4)
-    monkeypatch.setattr(tiles, "_weights", failing_on_the_card(tiles._weights))
+    monkeypatch.setattr(tiles, "_largest", failing_on_the_card(tiles._largest))
     found, device = first_mean(4)
     assert found.equal(expected)
     assert device == host.CPU

@@ -68,7 +68,8 @@ def test_the_checker_finds_an_embeddings_indices_that_the_script_stream_computes
             queued.clear()
 
     def decode_with_queued(tiles: TableRows, numbers: torch.Tensor):
-        return [(sum(queued, indices), rows) for indices, rows in decode(tiles, numbers)]
+        (by_body,) = decode(tiles, numbers)
+        return [[each._replace(indices=sum(queued, each.indices)) for each in by_body]]
 
     with card_with("triton") as card:
         means = new_means(5)  # Fewer members would swap their factors, and have no owners.

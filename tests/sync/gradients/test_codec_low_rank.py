@@ -8,8 +8,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from bench import launches
 from tests.sync.in_memory import Exchange, assert_is_held, gradients_of, residual_of, state_of
 from thinwire import kernels
 from thinwire.cli.join import options
@@ -27,7 +27,7 @@ from thinwire.sync.gradients.layout import (
     planned_bits,
     shapes_of,
 )
-from thinwire.sync.gradients.partition import assign_shards
+from thinwire.sync.gradients.partition import assign_shards, partition
 from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS, WIDTHS
 from thinwire.sync.reducer import early_decoder
 from thinwire.sync.reducer.bodies import Body
@@ -371,31 +371,73 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners) -> None:
     assert reduced(True).equal(reduced(False))
 
 
-class Operations(TorchDispatchMode):
-    """Counts the operations that would be launches on a GPU."""
+def test_a_further_shape_adds_few_launches_however_many_layers_have_it() -> None:
+    def count(*shapes) -> int:
+        # So few elements are one bucket.
+        return sum(launches.count([TensorShape(*shape) for shape in shapes], 1))
 
-    count = 0
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        self.count += not function.is_view and "empty" not in function.__name__
-        return function(*args, **kwargs or {})
+    first, second = (64, 64), (64, 96)
+    assert count(first, second, second, second) == count(first, second)
+    assert count(first, second, (64, 112)) - count(first, second) <= 20
 
 
-def test_a_further_shape_adds_few_operations_however_many_layers_have_it(monkeypatch) -> None:
-    monkeypatch.setattr(tiles, "cpu_has_bfloat16", lambda: False)
+@pytest.mark.quick("gpt2-*")
+@pytest.mark.parametrize(
+    ("model", "dense", "low_rank"),
+    [("gpt2", 71, 859), ("lora-11m", 71, 1583), ("llama-1.2b", 803, 8545)],
+)
+def test_a_step_on_a_gpu_takes_no_more_launches_than_these(model, dense, low_rank) -> None:
+    assert sum(launches.count(launches.MODELS[model], 4)) <= dense
+    assert sum(launches.count(launches.MODELS[model], 1)) <= low_rank
 
-    def operations(*shapes) -> int:
-        means = [GradientMean([torch.ones(s) for s in shapes], least=1 << 30) for _ in range(2)]
-        for p in (p for mean in means for p in mean.params):
-            p.grad = torch.ones_like(p)
-        Exchange(means, 1).run()
-        with Operations() as counted:
-            Exchange(means, 1).run()
-        return counted.count // len(means)
 
-    first, second = (256, 256), (256, 384)
-    assert operations(first, second, second, second) == operations(first, second)
-    assert operations(first, second) - operations(first) <= 50
+@pytest.mark.parametrize("model", launches.MODELS)
+def test_a_batch_takes_memory_in_proportion_to_its_bucket(model) -> None:
+    shapes = launches.MODELS[model]
+    budget = Budget.of(shapes, 1)
+    for _, pieces in partition(shapes):
+        stacks = BucketLayout.of([piece.shape for piece in pieces], budget).stacks
+        entries = sum(piece.shape.entries for piece in pieces)
+        for batch in tiles.compressors_of(stacks, launches.META):
+            if isinstance(batch, tiles.FactoredTiles):
+                assert batch.scratch_entries <= tiles.MAX_SCRATCH_SHARE * entries
+
+
+@pytest.mark.parametrize(
+    "sides",
+    [
+        [(9, 300), (65, 70), (65, 70), (40, 130), (400, 16)],
+        [(160, 200), (300, 150), (300, 150), (170, 400)],
+    ],
+    ids=["cheap ranks", "higher ranks"],
+)
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_a_batch_gives_each_stack_the_factors_that_it_gets_alone(
+    sides, has_bfloat16, monkeypatch
+) -> None:
+    draw = torch.Generator().manual_seed(0)
+    stacks = BucketLayout.of([TensorShape(*each) for each in sides], Budget(0, 1.0)).stacks
+    u = tiles.MatrixCopy(torch.randn(stacks[-1].stop, generator=draw), torch.empty(0))
+    # No stack may see another's magnitude, and a matrix of zeros must stay zeros.
+    u.view(stacks[0]).mul_(1e12)
+    u.view(stacks[1])[0] = 0.0
+    noise = torch.randn(64, 400, generator=draw)
+    monkeypatch.setattr(torch, "randn", lambda shape, **_: noise[: shape[0], : shape[1]])
+    monkeypatch.setattr(tiles, "cpu_has_bfloat16", lambda: has_bfloat16)
+    batch = tiles.FactoredTiles(stacks)
+    numbers = torch.zeros(BLOCK * batch.blocks)
+    batch.encode(u, numbers, draw)
+    decoded = batch.decode(numbers[None].clone())
+    parts = numbers.split([BLOCK * stack.blocks for stack in stacks])
+    for stack, part, (found,) in zip(stacks, parts, decoded, strict=True):
+        alone = tiles.FactoredTiles([stack])
+        expected = torch.zeros_like(part)
+        alone.encode(u, expected, draw)
+        assert (part - expected).norm() < (0.03 if has_bfloat16 else 1e-4) * expected.norm()
+        # A machine that forms other batches must decode a body to the same bits.
+        ((factors,),) = alone.decode(part[None].clone())
+        assert found.left.equal(factors.left)
+        assert found.right.equal(factors.right)
 
 
 def test_factors_are_rounded_to_whole_64ths_of_their_largest_power_of_two() -> None:
@@ -404,7 +446,7 @@ def test_factors_are_rounded_to_whole_64ths_of_their_largest_power_of_two() -> N
     X[:, 70] = torch.arange(-20, 20) / 128 + 1  # Ties.
     unit = X.abs().amax(0).clamp(min=polar.TINY).double().log2().floor().exp2() / 64
     expected = (X / unit).round() * unit
-    polar.round_for_exact_products(X, along=0)
+    polar.round_for_exact_products(X.tensor_split([50], dim=1))
     assert X.double().equal(expected)
 
 

@@ -24,7 +24,7 @@ Differs: it compresses gradients before the optimizer, and scales their rows and
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 import torch
@@ -49,7 +49,7 @@ from thinwire.kernels.gradient_tiles import (
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.layout import BucketLayout, Budget, Stack
 from thinwire.sync.gradients.scales import MIN_UNBIASED_BITS
-from thinwire.sync.gradients.tiles import DecodedTiles, FactoredTiles, MatrixCopy, TableRows
+from thinwire.sync.gradients.tiles import Compressor, DecodedTiles, MatrixCopy, compressors_of
 from thinwire.sync.gradients.widths import FACTOR_BITS
 
 MAX_CACHED_PARTS = 8
@@ -187,6 +187,9 @@ class LowRankCodec:
         self._matrices = Tiling.of([shape.entries for shape in shapes], segments[rounded:])
         self._window = lru_cache(MAX_CACHED_PARTS)(self._matrices.around)
         self._numbers = lru_cache(MAX_CACHED_PARTS)(_tiling_of_numbers)
+        self._compressors = lru_cache(MAX_CACHED_PARTS)(
+            partial(compressors_of, device=bucket.device)
+        )
         self.blocks = self._layout.blocks
         self.cuts = [*self._dense.cuts, *self._layout.tile_ends()]
 
@@ -239,9 +242,9 @@ class LowRankCodec:
             return [DecodedBody(each, None) for each in dense]
         copies = [self._new_matrices(None if out is None else out[n]) for n in range(len(bodies))]
         with self._in_float32():
-            for compressor, by_body in self._decode_tiles(tiles, self._layout.stacks):
+            for by_body in self._decode_tiles(tiles, self._layout.stacks):
                 for decoded, matrices in zip(by_body, copies, strict=True):
-                    compressor.write(decoded, matrices)
+                    decoded.write(matrices)
         return [DecodedBody(*pair) for pair in zip(dense, copies, strict=True)]
 
     def apply_decoded(
@@ -277,10 +280,10 @@ class LowRankCodec:
             sent.numbers.zero_()
         by_stack = self._decode_tiles([tile_total, *own_tiles], self._layout.stacks)
         with self._in_float32():
-            for compressor, (decoded_total, *decoded_own) in by_stack:
-                compressor.write(decoded_total, sums)
-                if decoded_own and compressor.stack not in shard.stacks:
-                    compressor.write(decoded_own[0], sent)
+            for decoded_total, *decoded_own in by_stack:
+                decoded_total.write(sums)
+                if decoded_own and decoded_total.stack not in shard.stacks:
+                    decoded_own[0].write(sent)
         # An owner has sent the sum, less what the others have contributed to it.
         for stack in shard.stacks:
             sent.copy_stack(sums, stack)
@@ -303,8 +306,8 @@ class LowRankCodec:
         numbers = host.zeros(BLOCK * sum(stack.blocks for stack in stacks), device)
         random = torch.Generator(device).manual_seed(step)
         with self._in_float32():
-            for tiles, tile_numbers in _by_stack(stacks, numbers):
-                tiles.encode(u, tile_numbers, random)
+            for compressor, part in self._by_compressor(stacks, numbers):
+                compressor.encode(u, part, random)
         pending = PendingGradient(self._numbers(stacks), [numbers], [None])
         return _encode(self._bucket, pending, FACTOR_BITS)
 
@@ -313,9 +316,9 @@ class LowRankCodec:
     ) -> None:
         """Adds the tiles of some bodies to `u`, or subtracts them."""
         with self._in_float32():
-            for compressor, by_body in self._decode_tiles(bodies, stacks):
+            for by_body in self._decode_tiles(bodies, stacks):
                 for decoded in by_body:
-                    compressor.add(decoded, u, sign)
+                    decoded.add(u, sign)
 
     def _new_matrices(self, out: Tensor | None = None) -> MatrixCopy:
         """Returns room for a decoded body, in `out` if that is given."""
@@ -344,8 +347,8 @@ class LowRankCodec:
 
     def _decode_tiles(
         self, bodies: Sequence[Sections], stacks: Sequence[Stack]
-    ) -> Iterator[tuple[FactoredTiles | TableRows, list[DecodedTiles]]]:
-        """Yields the compressor of each stack, and what each body holds of that stack.
+    ) -> Iterator[list[DecodedTiles]]:
+        """Yields, for each stack, what each body holds of it.
 
         All bodies share the operations, which saves launches.
         """
@@ -360,8 +363,16 @@ class LowRankCodec:
             # Applied to a scratch gradient, a body gives its numbers.
             scratch = PendingGradient(tiling, [out], [None])
             apply(scratch, None, [body], FACTOR_BITS, MeanScaling(1.0))
-        for compressor, stack_numbers in _by_stack(stacks, by_body):
-            yield compressor, compressor.decode(stack_numbers)
+        for compressor, part in self._by_compressor(stacks, by_body):
+            yield from compressor.decode(part)
+
+    def _by_compressor(
+        self, stacks: Sequence[Stack], numbers: Tensor
+    ) -> Iterator[tuple[Compressor, Tensor]]:
+        """Pairs each compressor of some stacks with its part of their numbers' last axis."""
+        compressors = self._compressors(stacks)
+        parts = numbers.split_with_sizes([BLOCK * each.blocks for each in compressors], -1)
+        return zip(compressors, parts, strict=True)
 
     def _split(
         self, bodies: Sequence[Sections], dense_blocks: int
@@ -410,13 +421,3 @@ def _tiling_of_numbers(stacks: Sequence[Stack]) -> Tiling:
             segments.append(Segment(0, start, BLOCK * stack.tile_blocks, columns))
             start += BLOCK * stack.tile_blocks
     return Tiling.of([start], segments)
-
-
-def _by_stack(
-    stacks: Sequence[Stack], numbers: Tensor
-) -> Iterator[tuple[FactoredTiles | TableRows, Tensor]]:
-    """Yields the compressor of each stack, and a (..., tiles, tile_numbers) view of its part."""
-    parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks], -1)
-    for stack, part in zip(stacks, parts, strict=True):
-        tiles = (TableRows if stack.shape.is_table else FactoredTiles)(stack)
-        yield tiles, torch.unflatten(part, -1, (stack.tiles, -1))[..., : stack.tile_numbers]

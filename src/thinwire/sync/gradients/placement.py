@@ -23,8 +23,8 @@ from thinwire.sync.gradients.codec import LowRankCodec
 from thinwire.sync.gradients.layout import Budget, TensorShape
 from thinwire.sync.gradients.partition import MAX_BUCKET, partition
 
-_SHAPES = (TensorShape(96, 128), TensorShape(256, 64, is_table=True))
-"""A matrix and an embedding table, which the codec sends in different ways. Any sizes would do."""
+_SHAPES = (TensorShape(96, 128), TensorShape(128, 104), TensorShape(256, 64, is_table=True))
+"""Two matrices that form a batch, and an embedding table, which the codec sends in another way."""
 
 
 def codec_device(device: torch.device) -> torch.device:

@@ -1,15 +1,18 @@
-"""Compresses a stack of tiles: matrices become two factors, and tables their changed rows.
+"""Compresses stacks of tiles: matrices become two factors, and tables their changed rows.
 
 A *tile* is a matrix or some of its rows, and a `Stack` is several tiles of one shape. A *table* is
 an embedding. u is the gradient plus the residual, a *body* is an encoded bucket, and a *block* is
 `BLOCK` consecutive elements. `LowRankCodec` is the caller, and rounds the numbers for the link.
 
-Both classes write the numbers that a tile sends, and turn such numbers into matrices again. Only
-`write` must give the same bits on every processor. Nothing here waits for a device.
+`FactoredTiles` and `TableRows` write the numbers that tiles send. They decode such numbers into
+`Factors` and `Rows`, which become matrices again. Only that must give the same bits on every
+processor. Nothing here waits for a device.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise, repeat
 from typing import NamedTuple
 
 import torch
@@ -37,10 +40,9 @@ MAX_FACTOR = 2.0**50
 MIN_ROW_SHARE = 1 / 16
 """A table's row is sent only if its root mean square is at least this multiple of a typical block's
 largest element in the step's gradient. Smaller rows hold only what rounding has left over."""
-
-
-DecodedTiles = tuple[Tensor, ...]
-"""What one body holds of a stack: two factors, or the indices of some rows and those rows."""
+MAX_SCRATCH_SHARE = 1.6
+"""A batch's padded vectors take at most this multiple of the matrices' float32 copy. Together with
+that copy and the body's numbers, they then stay within `SCRATCH_BYTES` of common/memory.py."""
 
 
 class MatrixCopy(NamedTuple):
@@ -84,8 +86,55 @@ class MatrixCopy(NamedTuple):
         return self.by_block.as_strided(shape, (stack.stride // BLOCK, 1), offset)
 
 
+class Factors(NamedTuple):
+    """What one body holds of a stack of matrices: two factors, each (tiles, rank, n)."""
+
+    stack: Stack
+    left: Tensor
+    right: Tensor
+
+    def add(self, u: MatrixCopy, sign: int) -> None:
+        """Adds the matrices to their tiles in `u`, or subtracts them."""
+        u.view(self.stack).baddbmm_(self.left.mT, self.right, alpha=sign)
+
+    def write(self, u: MatrixCopy) -> None:
+        """Overwrites the tiles in `u` with the matrices."""
+        torch.bmm(self.left.mT, self.right, out=u.view(self.stack))
+
+
+class Rows(NamedTuple):
+    """What one body holds of a stack of tables: the indices of some rows, and those rows."""
+
+    stack: Stack
+    indices: Tensor
+    rows: Tensor
+
+    def add(self, u: MatrixCopy, sign: int) -> None:
+        """Adds the rows to their tables in `u`, or subtracts them."""
+        tables = u.view(self.stack)
+        places = self.indices[:, :, None].expand_as(self.rows)
+        tables.scatter_(1, places, tables.gather(1, places).add_(self.rows, alpha=sign))
+
+    def write(self, u: MatrixCopy) -> None:
+        """Writes only the blocks that hold a sent row, and marks all others as zeros."""
+        stack, indices, rows = self
+        marks = u.blocks_of_tables(stack).zero_()
+        # The blocks that each sent row may touch: one more than it fills, as it may be unaligned.
+        steps = torch.arange(blocks_of(stack.shape.columns) + 1, device=indices.device)
+        firsts = indices[:, :, None] * stack.shape.columns // BLOCK
+        blocks = (firsts + steps).flatten(1).clamp_(max=marks.shape[1] - 1)
+        marks.scatter_(1, blocks, 1)
+        tiles = torch.arange(stack.tiles, device=indices.device)[:, None]
+        blocks += (stack.start - u.start + tiles * stack.stride) // BLOCK
+        u.numbers.view(-1, BLOCK).index_fill_(0, blocks.ravel(), 0.0)
+        u.view(stack)[tiles, indices] = rows
+
+
+DecodedTiles = Factors | Rows
+
+
 class FactoredTiles:
-    """Sends each matrix of a stack as the two factors of a low-rank approximation.
+    """Sends each matrix of a *batch* of stacks as the two factors of a low-rank approximation.
 
         x = u / sqrt(row weights * column weights)
         P = an orthonormal basis near x's leading left singular vectors, by power iterations
@@ -98,64 +147,144 @@ class FactoredTiles:
     leading pair, the weaker pairs would be rounded toward zero, and arrive late.
 
     On a GPU, most operations here take less time than their launch. So x is never formed: the
-    iterations hold P and Q divided by the roots of their weights, which saves operations.
+    iterations hold P and Q divided by the roots of their weights, which saves operations. And the
+    vectors of all stacks are padded with zeros to one shape, so that they share all operations
+    but those on the matrices. Zeros stay zeros, and change no tile's factors.
 
     Source: PowerSGD (arXiv 1905.13727).
     Differs: each machine factors its own matrix, the factors are quantized, rows and columns are
     scaled, and the iterations start from new random numbers in each step.
+
+    Args:
+        stacks: follow each other in a body, and take the same number of iterations.
+
+    Attributes:
+        blocks: the number of blocks that they take in a body.
+        scratch_entries: about the most float32 elements that their padded vectors take at once.
     """
 
-    def __init__(self, stack: Stack) -> None:
-        self.stack = stack
-        self._sides = [stack.shape.rows, stack.shape.columns]
+    def __init__(self, stacks: Sequence[Stack]) -> None:
+        self.stacks = stacks
+        self.blocks = sum(stack.blocks for stack in stacks)
+        starts = [*accumulate((stack.tiles for stack in stacks), initial=0)]
+        self._spans = [slice(*span) for span in pairwise(starts)]
+        self._tiles = starts[-1]
+        self._rank = max(stack.kept for stack in stacks)
+        self._rows = [stack.shape.rows for stack in stacks]
+        self._columns = [stack.shape.columns for stack in stacks]
+        # The iterations hold three copies of the left vectors, or two of the right ones.
+        lengths = 3 * max(self._rows) + 2 * max(self._columns)
+        self.scratch_entries = self._tiles * self._rank * lengths
 
     def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
-        """Writes the factors of the tiles in `u` into (tiles, tile_numbers)."""
-        matrices = _for_products(u.view(self.stack))
-        row_weights, column_weights = _weights(matrices)
-
-        def times(vectors: Tensor, other: Tensor) -> Tensor:
-            return torch.bmm(vectors.to(other.dtype), other).float()
-
-        def basis_from(Q: Tensor) -> Tensor:
-            return _orthonormal(times(Q, matrices.mT), row_weights)
-
-        shape = self.stack.kept, self.stack.shape.columns
-        noise = torch.randn(shape, generator=random, dtype=torch.float32, device=matrices.device)
-        P = basis_from(noise * column_weights.rsqrt())
-        extra_iterations = 1 if self.stack.kept <= MAX_CHEAP_RANK else 0
-        for _ in range(POWER_ITERATIONS + extra_iterations - 1):
-            P = basis_from(times(P, matrices).div_(column_weights))
-        right = times(P, matrices)
-        left = P.mul_(row_weights)
+        """Writes the factors of the tiles in `u` into (BLOCK * blocks,) zeros."""
+        matrices = [_for_products(u.view(stack)) for stack in self.stacks]
+        left, right = self._factorize(matrices, random)
         # Both factors get the same magnitude, since a block of the body may span them.
-        balance = _largest(right).div_(_largest(left)).sqrt_()
-        left_numbers, right_numbers = torch.split(self._as_factors(numbers), self._sides, -1)
-        torch.mul(left, balance, out=left_numbers)
-        torch.div(right, balance, out=right_numbers)
+        balances = _largest(right).div_(_largest(left)).sqrt_()
+        for stack, factors, P, Q, balance in zip(
+            self.stacks,
+            self._factors(numbers),
+            self._unpadded(left, self._rows),
+            self._unpadded(right, self._columns),
+            self._unpadded(balances),
+            strict=True,
+        ):
+            left_numbers, right_numbers = _sides(factors, stack)
+            torch.mul(P, balance, out=left_numbers)
+            torch.div(Q, balance, out=right_numbers)
 
-    def decode(self, numbers: Tensor) -> list[DecodedTiles]:
-        """Returns each body's two factors, rounded so that their product is exact.
+    def decode(self, numbers: Tensor) -> list[list[DecodedTiles]]:
+        """Returns, for each stack, each body's factors, rounded so that their product is exact.
 
         Args:
-            numbers: (bodies, tiles, tile_numbers), which is overwritten.
+            numbers: (bodies, BLOCK * blocks), which is overwritten.
         """
-        factors = self._as_factors(numbers).clamp_(-MAX_FACTOR, MAX_FACTOR)
-        round_for_exact_products(factors, along=-2)
-        return list(zip(*torch.split(factors, self._sides, -1), strict=True))
+        factors = self._factors(numbers.clamp_(-MAX_FACTOR, MAX_FACTOR))
+        round_for_exact_products(factors)
+        return [
+            [Factors(stack, *_sides(each, stack)) for each in by_body.unbind()]
+            for stack, by_body in zip(self.stacks, factors, strict=True)
+        ]
 
-    def add(self, decoded: DecodedTiles, u: MatrixCopy, sign: int) -> None:
-        """Adds one body's matrices to the tiles in `u`, or subtracts them."""
-        P, Q = decoded
-        u.view(self.stack).baddbmm_(P.mT, Q, alpha=sign)
+    def _factorize(
+        self, matrices: Sequence[Tensor], random: torch.Generator
+    ) -> tuple[Tensor, Tensor]:
+        """Returns the left and the right factors of all tiles, each as padded (tiles, rank, n)."""
+        device = matrices[0].device
+        transposed = [each.mT for each in matrices]
+        row_weights, column_weights = self._weights(matrices)
+        left = self._new_vectors(self._rank, self._rows, device)
+        right = self._new_vectors(self._rank, self._columns, device)
 
-    def write(self, decoded: DecodedTiles, u: MatrixCopy) -> None:
-        """Overwrites the tiles in `u` with those matrices."""
-        P, Q = decoded
-        torch.bmm(P.mT, Q, out=u.view(self.stack))
+        def update_left(Q: Tensor) -> None:
+            _multiply(
+                self._unpadded(Q, self._columns), transposed, self._unpadded(left, self._rows)
+            )
 
-    def _as_factors(self, numbers: Tensor) -> Tensor:
-        return torch.unflatten(numbers, -1, (self.stack.kept, -1))
+        def update_right(P: Tensor) -> None:
+            _multiply(self._unpadded(P, self._rows), matrices, self._unpadded(right, self._columns))
+
+        shape = right.shape[1:]
+        noise = torch.randn(shape, generator=random, dtype=torch.float32, device=device)
+        update_left(noise * column_weights.rsqrt())
+        for _ in range(_iterations(self.stacks[0]) - 1):
+            update_right(_orthonormal(left, row_weights))
+            update_left(right.div_(column_weights))
+        basis = _orthonormal(left, row_weights)
+        update_right(basis)
+        return basis.mul_(row_weights), right
+
+    def _weights(self, matrices: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """Returns the weights of the rows and of the columns, each as padded (tiles, 1, n).
+
+        Both are sums of magnitudes, so x has a norm near 1 for any u, and no product overflows. One
+        step only estimates what Adam will divide by, so x follows the weights halfway: by their
+        roots.
+        """
+        device = matrices[0].device
+        magnitudes = [torch.abs(each, out=_empty_like(each, each.dtype)) for each in matrices]
+        rows = self._new_vectors(1, self._rows, device)
+        columns = self._new_vectors(1, self._columns, device)
+        row_sums = self._unpadded(rows, self._rows)
+        column_sums = self._unpadded(columns, self._columns)
+        for each, sums in zip(magnitudes, row_sums, strict=True):
+            _compute(torch.sum, each, 2, out=sums.squeeze(1))
+        mean_row = self._means(row_sums)
+        rows.add_(mean_row, alpha=WEIGHT_FLOOR)
+        _multiply(self._unpadded(mean_row / rows, self._rows), magnitudes, column_sums)
+        return rows, columns.add_(self._means(column_sums), alpha=WEIGHT_FLOOR)
+
+    def _means(self, sums: Sequence[Tensor]) -> Tensor:
+        """Returns (tiles, 1, 1): the mean of each tile's sums, which are given by stack."""
+        means = sums[0].new_empty(self._tiles, 1, 1)
+        for each, mean in zip(sums, self._unpadded(means), strict=True):
+            torch.mean(each, 2, keepdim=True, out=mean)
+        return means.clamp_(min=TINY)
+
+    def _new_vectors(self, count: int, lengths: Sequence[int], device: torch.device) -> Tensor:
+        """Returns room for `count` vectors of each tile, in which the padding is zeros."""
+        new = torch.zeros if len(self.stacks) > 1 else torch.empty
+        return new(self._tiles, count, max(lengths), dtype=torch.float32, device=device)
+
+    def _unpadded(self, vectors: Tensor, lengths: Sequence[int] = ()) -> list[Tensor]:
+        """Returns each stack's view of (tiles, count, n). Without `lengths`, n has no padding."""
+        if len(self.stacks) == 1:  # For small tiles, a view takes as long as an operation.
+            return [vectors]
+        views = zip(self.stacks, self._spans, lengths or repeat(None), strict=False)
+        return [vectors[span, : stack.kept, :length] for stack, span, length in views]
+
+    def _factors(self, numbers: Tensor) -> list[Tensor]:
+        """Returns a (..., tiles, rank, rows + columns) view of each stack's part of the numbers."""
+        views = []
+        offset = int(numbers.storage_offset())
+        for stack in self.stacks:
+            length = stack.shape.rows + stack.shape.columns
+            shape = *numbers.shape[:-1], stack.tiles, stack.kept, length
+            strides = *numbers.stride()[:-1], BLOCK * stack.tile_blocks, length, 1
+            views.append(numbers.as_strided(shape, strides, offset))
+            offset += BLOCK * stack.blocks
+        return views
 
 
 class TableRows:
@@ -167,6 +296,7 @@ class TableRows:
 
     def __init__(self, stack: Stack) -> None:
         self.stack = stack
+        self.blocks = stack.blocks
 
     def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
         tables = u.view(self.stack)
@@ -180,33 +310,11 @@ class TableRows:
         least = self._typical_peak(u).mul_(MIN_ROW_SHARE * self.stack.shape.columns**0.5)
         rows.masked_fill_((norms.gather(1, indices) < least)[:, :, None], 0.0)
 
-    def decode(self, numbers: Tensor) -> list[DecodedTiles]:
-        """Returns the indices of each body's sent rows, and those rows."""
+    def decode(self, numbers: Tensor) -> list[list[DecodedTiles]]:
         marks, rows = self._marks_and_rows(numbers)
         # A stable sort puts the marked rows first, in order. Unlike `nonzero`, it needs no sync.
         indices = marks.eq(0).byte().argsort(stable=True)[..., : self.stack.kept]
-        return list(zip(indices, rows, strict=True))
-
-    def add(self, decoded: DecodedTiles, u: MatrixCopy, sign: int) -> None:
-        indices, rows = decoded
-        tables = u.view(self.stack)
-        places = indices[:, :, None].expand_as(rows)
-        tables.scatter_(1, places, tables.gather(1, places).add_(rows, alpha=sign))
-
-    def write(self, decoded: DecodedTiles, u: MatrixCopy) -> None:
-        """Writes only the blocks that hold a sent row, and marks all others as zeros."""
-        stack = self.stack
-        indices, rows = decoded
-        marks = u.blocks_of_tables(stack).zero_()
-        # The blocks that each sent row may touch: one more than it fills, as it may be unaligned.
-        steps = torch.arange(blocks_of(stack.shape.columns) + 1, device=indices.device)
-        firsts = indices[:, :, None] * stack.shape.columns // BLOCK
-        blocks = (firsts + steps).flatten(1).clamp_(max=marks.shape[1] - 1)
-        marks.scatter_(1, blocks, 1)
-        tiles = torch.arange(stack.tiles, device=indices.device)[:, None]
-        blocks += (stack.start - u.start + tiles * stack.stride) // BLOCK
-        u.numbers.view(-1, BLOCK).index_fill_(0, blocks.ravel(), 0.0)
-        u.view(stack)[tiles, indices] = rows
+        return [[Rows(self.stack, *pair) for pair in zip(indices, rows, strict=True)]]
 
     def _typical_peak(self, u: MatrixCopy) -> Tensor:
         """Returns (tiles, 1): the geometric mean over the blocks that have a gradient, or NaN."""
@@ -217,8 +325,58 @@ class TableRows:
 
     def _marks_and_rows(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         stack = self.stack
+        numbers = torch.unflatten(numbers, -1, (stack.tiles, -1))[..., : stack.tile_numbers]
         rows = numbers[..., -stack.kept * stack.shape.columns :]
         return numbers[..., : stack.shape.rows], torch.unflatten(rows, -1, (stack.kept, -1))
+
+
+Compressor = FactoredTiles | TableRows
+
+
+def compressors_of(stacks: Sequence[Stack], device: torch.device) -> list[Compressor]:
+    """Returns the compressors of some stacks, in the order of a body.
+
+    On a GPU, neighboring stacks form batches. A CPU would lose more time to the padding than it
+    saves in calls. A body has the same layout either way.
+    """
+    entries = sum(stack.tiles * stack.shape.entries for stack in stacks)
+    max_scratch = 0 if device.type == "cpu" else MAX_SCRATCH_SHARE * entries
+    compressors: list[Compressor] = []
+    for stack in stacks:
+        if stack.shape.is_table:
+            compressors.append(TableRows(stack))
+            continue
+        last = compressors[-1] if compressors else None
+        if isinstance(last, FactoredTiles) and _iterations(last.stacks[0]) == _iterations(stack):
+            batch = FactoredTiles([*last.stacks, stack])
+            if batch.scratch_entries <= max_scratch:
+                compressors[-1] = batch
+                continue
+        compressors.append(FactoredTiles([stack]))
+    return compressors
+
+
+def _iterations(stack: Stack) -> int:
+    return POWER_ITERATIONS + (1 if stack.kept <= MAX_CHEAP_RANK else 0)
+
+
+def _sides(factors: Tensor, stack: Stack) -> Sequence[Tensor]:
+    """Returns the left and the right vectors in (..., rows + columns)."""
+    return factors.split_with_sizes([stack.shape.rows, stack.shape.columns], -1)
+
+
+def _multiply(vectors: Sequence[Tensor], matrices: Sequence[Tensor], out: Sequence[Tensor]) -> None:
+    """Multiplies each stack's vectors by its matrices."""
+    for given, each, products in zip(vectors, matrices, out, strict=True):
+        _compute(torch.bmm, given.to(each.dtype), each, out=products)
+
+
+def _compute(operation: Callable[..., Tensor], first: Tensor, other: object, out: Tensor) -> None:
+    """Writes the result of an operation into `out`, but computes in the dtype of its inputs."""
+    if first.dtype == out.dtype:
+        operation(first, other, out=out)
+    else:
+        out.copy_(operation(first, other))
 
 
 def _for_products(matrices: Tensor) -> Tensor:
@@ -230,24 +388,6 @@ def _for_products(matrices: Tensor) -> Tensor:
 
 def _empty_like(matrices: Tensor, dtype: torch.dtype) -> Tensor:
     return host.scratch(matrices.numel(), dtype, matrices.device).view(matrices.shape)
-
-
-def _weights(matrices: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns the weights of the rows and of the columns, each as (tiles, 1, n).
-
-    Both are sums of magnitudes, so x has a norm near 1 for any u, and no product overflows. One
-    step only estimates what Adam will divide by, so x follows the weights halfway: by their roots.
-    """
-
-    def mean_of(sums: Tensor) -> Tensor:
-        return sums.mean(2, keepdim=True).clamp_(min=TINY)
-
-    magnitudes = torch.abs(matrices, out=_empty_like(matrices, matrices.dtype))
-    rows = magnitudes.sum(2)[:, None].float()
-    mean_row = mean_of(rows)
-    rows.add_(mean_row, alpha=WEIGHT_FLOOR)
-    columns = torch.bmm((mean_row / rows).to(matrices.dtype), magnitudes).float()
-    return rows, columns.add_(mean_of(columns), alpha=WEIGHT_FLOOR)
 
 
 def _largest(vectors: Tensor) -> Tensor:
@@ -262,7 +402,8 @@ def _orthonormal(vectors: Tensor, weights: Tensor) -> Tensor:
     """
     weighted = vectors / weights
     gram = torch.bmm(weighted, vectors.mT)
-    gram.diagonal(dim1=1, dim2=2).mul_(1 + RIDGE).add_(TINY)
+    diagonal = gram.diagonal(dim1=1, dim2=2)
+    torch.add(TINY, diagonal, alpha=1 + RIDGE, out=diagonal)
     try:
         basis: Tensor = solve_triangular(cholesky_ex(gram).L, weighted, upper=False)
     except RuntimeError as error:
