@@ -30,6 +30,7 @@ from isal.isal_zlib import crc32
 
 import thinwire as tw
 from bench import stored_tables
+from bench.launches import LAUNCH_SECONDS
 from tests.integration.groups import card_jobs, room_jobs
 from tests.integration.groups.contract import variant
 from tests.integration.groups.ways import run_of
@@ -59,8 +60,8 @@ CARDS = {"H200": 4.8e12, "A100": 2.0e12, "RTX 4090": 1.0e12}
 """Bytes a second of their memory, as their makers give it."""
 REACHED = 0.85
 """Of it that a copy reaches."""
-LAUNCH, WAIT = 5e-6, 2e-5
-"""Seconds of the host for each launch, and for each wait beside the work that is waited for."""
+WAIT = 2e-5
+"""Seconds of the host for each wait, beside the work that is waited for."""
 PCIE = 2.2e10
 GAP = 300 / 1.7e9
 """Seconds between two gaps that one thread reads, each of which waits for the one before."""
@@ -123,7 +124,7 @@ def table(C: tw.Compressor) -> list[str]:
     launches = asked["kernels"] + asked["operations"]
     passes = asked.get("_read_gaps", 0.0)
     other = {
-        f"{launches:.0f} launches and {asked['copies']:.0f} copies there": LAUNCH
+        f"{launches:.0f} launches and {asked['copies']:.0f} copies there": LAUNCH_SECONDS
         * (launches + asked["copies"]),
         f"{asked['waits']:.0f} waits": WAIT * asked["waits"],
         f"{N} frames of {frame / 1e6:.1f} MB checked and copied by the host": N * on_host(frame),
@@ -197,7 +198,7 @@ def default_row(n: int, name: str, asked: Counter[str]) -> tuple[str, str]:
     first = f"| {n}, `{type(exchange).__name__}` | {name} |"
     counts = f" {down:.2f} | {up:.2f} | {peak:.2f} | {waits} | {asked['copies']} | {launches} |"
     seconds = [
-        LAUNCH * (launches + asked["copies"]) + WAIT * waits,
+        LAUNCH_SECONDS * (launches + asked["copies"]) + WAIT * waits,
         (down + up) * D / PCIE,
         coding,
         asked["_read_gaps"] * 2048 * GAP,

@@ -149,7 +149,9 @@ PARTS = {
         ],
     ),
     "memory": Part("real_size", 20, f"{QUIET}, 12 GB", ["bench.real_size", "bench.saving"]),
-    "gpu-model": Part("gpu_model", 5, "", ["bench.gpu_model", "bench.without_triton"]),
+    "gpu-model": Part(
+        "gpu_model", 5, "", ["bench.gpu_model", "bench.without_triton", "bench.launches"]
+    ),
     "gpu-host": Part(
         "gpu_model",
         5,

@@ -103,6 +103,15 @@ the device. *Launches* counts kernel launches, including torch's operations.
 
 {counts}
 
+## Launches of a synchronous step
+
+The table counts the launches and copies with which one of two machines compresses and averages a
+gradient. The codecs run on meta tensors. An operation of torch counts once, although cuBLAS or
+cuSOLVER may take several kernels for it. At 1 bit, matrices are sent as
+[low-rank factors](../../docs/concepts/low-rank-gradients.md).
+
+{launches}
+
 ## Without Triton
 
 On [a GPU without Triton, and on MPS](../../docs/reference/compatibility.md#gpus), rounds run on the

@@ -1,4 +1,4 @@
-"""Lets a small model take the time of a GPU: its kernels are queued, and so is their factoring.
+"""Lets a small model take the time of a GPU: its kernels are queued, and so are the codec's.
 
 DDP's ranks wait for each layer instead. Their buckets thus leave as early as they would on a GPU.
 """
@@ -6,7 +6,7 @@ DDP's ranks wait for each layer instead. Their buckets thus leave as early as th
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from inspect import signature
 from typing import Any
@@ -59,8 +59,8 @@ class Event:
         return 1e3 * (end.time - self.time)
 
 
-def emulate(model: nn.Module, scale: float) -> None:
-    """Gives a `PacedModel` a GPU, on which each of its parameters costs as much as `scale`."""
+def emulate(model: nn.Module, scale: float, launches: Sequence[Sequence[float]]) -> None:
+    """Gives a `PacedModel` a GPU. See `paced_script.Step` for the arguments."""
     stream = Stream()
     model.compute = stream.queue
     # A script waits for the device when it copies a batch there.
@@ -70,20 +70,38 @@ def emulate(model: nn.Module, scale: float) -> None:
     host.begin_to_cpu = lambda data: (data, Event(stream).query)
     # The run must choose its width from the estimate that it would have on that GPU.
     estimates.FACTORING_ON_CPU = scale * estimates.FACTORING_ON_GPU
+    encoding, applying = launches
     for name, products in PRODUCTS.items():
-        setattr(GradientMean, name, _charged(getattr(GradientMean, name), scale * products, stream))
+        seconds = encoding if name == "encode" else applying
+        method = charged(getattr(GradientMean, name), scale * products, seconds, stream)
+        setattr(GradientMean, name, method)
 
 
-def _charged(method: Callable[..., Any], products: float, stream: Stream) -> Callable[..., Any]:
+def charged(
+    method: Callable[..., Any], products: float, launches: Sequence[float], stream: Stream
+) -> Callable[..., Any]:
+    """Returns a method of `GradientMean` that also queues its time on a GPU.
+
+    Args:
+        method: takes a bucket and `bits`.
+        products: how often it multiplies that bucket's matrices by a factor.
+        launches: the seconds of its launches for all buckets: at a dense and at a low-rank width.
+        stream: is taken to idle during a launch, although a real GPU may have work left.
+    """
     place_of_bits = [*signature(method).parameters].index("bits")
+    dense_launches, low_rank_launches = launches
 
     @wraps(method)
     def with_sleep(*arguments: Any, **named: Any) -> Any:
         mean, bucket = arguments[:2]
         bits = arguments[place_of_bits]
+        share = mean.entries[bucket] / sum(mean.entries)
         if is_low_rank(bits):
             rank = bits * TILE_SIDE / 2 / NUMBER_BITS
             stream.queue(products * 2 * rank * mean.entries[bucket] / GPU_FLOPS)
+            stream.queue(share * low_rank_launches)
+        else:
+            stream.queue(share * dense_launches)
         return method(*arguments, **named)
 
     return with_sleep

@@ -5,7 +5,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +30,8 @@ class Step(NamedTuple):
         fixed: the share of a pass's time that does not shrink with its samples.
         has_trainer: whether Accelerate accumulates; else the loop itself does.
         scale: each parameter costs the time of so many on a GPU; see gpu_time.py.
+        launches: the seconds of a step's launches on that GPU, to encode and to apply. Each is a
+            pair, for a dense and for a low-rank width.
     """
 
     seconds: float
@@ -38,6 +40,7 @@ class Step(NamedTuple):
     fixed: float = 0.0
     has_trainer: bool = False
     scale: float = 0.0
+    launches: Sequence[Sequence[float]] = ((0.0, 0.0), (0.0, 0.0))
 
 
 class Layer(nn.ParameterList):
@@ -137,7 +140,7 @@ def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
     if step.scale and "THINWIRE_MACHINE" in os.environ:
         from bench.lan import gpu_time
 
-        gpu_time.emulate(model, step.scale)
+        gpu_time.emulate(model, step.scale, step.launches)
     rows = torch.randn(BATCH * steps, WIDTH)
     held_out = torch.randn(1024, WIDTH)
     with torch.no_grad():

@@ -45,6 +45,7 @@ class ScaledJob(NamedTuple):
         machines: the number of machines.
         rate: the bits per second of each link.
         pace: the small model's steps take so many times as long, and its links are as slow.
+        model: on two machines, the key of `MODELS` in launches.py whose launches are charged.
         tensors, passes, has_trainer, fixed: see `paced_script.Step`.
     """
 
@@ -59,6 +60,7 @@ class ScaledJob(NamedTuple):
     passes: int = 1
     has_trainer: bool = False
     fixed: float = FIXED_SHARE
+    model: str = ""
 
     @property
     def methods(self) -> Sequence[str]:
@@ -73,12 +75,21 @@ class ScaledJob(NamedTuple):
 Job = RealJob | ScaledJob
 _LORA = ScaledJob("LoRA, 40M", 40e6, 4.0, steps=24, fixed=0.0)
 _QLORA = ScaledJob(
-    "QLoRA of an 8B model", 20e6, 13.6, steps=12, pace=0.25, tensors=450, passes=8, has_trainer=True
+    "QLoRA of an 8B model",
+    20e6,
+    13.6,
+    steps=12,
+    pace=0.25,
+    tensors=450,
+    passes=8,
+    has_trainer=True,
+    model="lora-20m",
 )
-_YOLO = ScaledJob("YOLOv8s", 11e6, 0.8, steps=48, tensors=180, passes=4)
-_RESNET = ScaledJob("ResNet-50", 26e6, 0.16, steps=400, tensors=160)
-_WHISPER = ScaledJob("Whisper-small", 242e6, 0.8, steps=140, tensors=480)
-_BERT = ScaledJob("BERT-base", 108e6, 0.125, steps=400, tensors=200)
+# ResNet-50 stands in for YOLOv8s, which has about as many tensors.
+_YOLO = ScaledJob("YOLOv8s", 11e6, 0.8, steps=48, tensors=180, passes=4, model="resnet-50")
+_RESNET = ScaledJob("ResNet-50", 26e6, 0.16, steps=400, tensors=160, model="resnet-50")
+_WHISPER = ScaledJob("Whisper-small", 242e6, 0.8, steps=140, tensors=480, model="whisper-small")
+_BERT = ScaledJob("BERT-base", 108e6, 0.125, steps=400, tensors=200, model="bert-base")
 JOBS: dict[str, Job] = {
     "lora": RealJob("LoRA on SmolLM2-135M", "lora", 1e9, (THINWIRE, DDP, POWERSGD, LIMIT)),
     "demo": RealJob("The demo's CNN", "demo", 100e6, (THINWIRE, DDP, LIMIT)),

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from bench import package_environment
+from bench import launches, package_environment
 from bench.headline import headline_page, run
 from bench.lan import paced_script
 from bench.lan.run import Scaled, run_on_lab
@@ -94,13 +94,22 @@ def _demo_runs(job: RealJob) -> Iterator[tuple[str, Row]]:
         yield method, {**row, "bytes": 2 * units.size(sent) if sent else 0}
 
 
+def _launch_seconds(job: ScaledJob) -> list[list[float]]:
+    """Returns `Step.launches`, from the launches of the job's real tensors."""
+    by_width = [launches.count(launches.MODELS[job.model], bits) for bits in (4, 1)]
+    seconds = job.pace * launches.LAUNCH_SECONDS
+    return [[seconds * count for count in counts] for counts in zip(*by_width, strict=True)]
+
+
 def _scaled_run(job: ScaledJob, method: str, seed: int) -> Row:
     rate = job.rate * paced_script.PARAMETERS / job.parameters / job.pace
-    # Only the jobs with a fixed share model a GPU's queue, and the time of its factoring.
+    # Only the jobs with a fixed share model a GPU's queue, and the time of the codec on it.
     scale = job.pace * job.parameters / paced_script.PARAMETERS if job.fixed else 0.0
     step = paced_script.Step(
         job.seconds * job.pace, job.tensors, job.passes, job.fixed, job.has_trainer, scale
     )
+    if scale:
+        step = step._replace(launches=_launch_seconds(job))
     steps = job.steps
     if method == DDP:
         seconds = max(step.seconds, 32 * paced_script.PARAMETERS / rate)

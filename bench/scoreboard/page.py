@@ -48,9 +48,11 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
 
 - **On two machines,** {FIXED_SHARE:.0%} of a pass does not shrink with the batch.
   thinwire's kernels are queued as on a GPU, as are those of the one machine that it is compared
-  with. Low-rank factors take the time of the real job's matrix products. The time of kernel
-  launches and of rounding is not modelled. QLoRA's steps are shortened to a quarter, so its
-  overhead on the host counts fourfold.
+  with. Low-rank factors take the time of the real job's matrix products. Each of
+  [the codec's launches](gpu_model.md#launches-of-a-synchronous-step) adds 10 µs, except in figures
+  from commit 6c9c1c0b or earlier. YOLOv8s is charged those of ResNet-50. The time of rounding is
+  not modelled. QLoRA's steps are shortened to a quarter, so its overhead on the host counts
+  fourfold.
 - **On more machines,** a pass shrinks in proportion to the batch. All machines share two cores, so
   steps and links are stretched for both methods: threefold on 8 machines, and eightfold on 16.
   These runs end before the guard would allow fewer than 4 bits.
