@@ -128,7 +128,7 @@ def step(checks, text, model, x, y, mask):
     checks.batch_arrives((x, y, mask), len(x))
     names = {"BATCH": 8, "rows": lambda y: torch.arange(len(y)), "model": model}
     loss = 2.0**10 * eval(text, globals() | names | {"out": model(x), "x": x, "y": y, "mask": mask})
-    checks.tape.watch.stop()
+    checks.pause()
     checks.pass_begins(loss, (text,))
     loss.float().backward()
     return checks.pass_ends() if checks.passes_left else None

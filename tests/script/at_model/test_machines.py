@@ -141,3 +141,56 @@ def test_a_machine_that_joins_late_gets_rows_of_the_calls(looking, style):
     assert int(re.findall(r"finished (\d+) synchronous steps", logs[1])[0]) > 20, logs
     assert warnings_in(logs) == set(), logs
     assert looking.distance(0, 1) < 0.003
+
+
+HIDDEN = """
+import sys
+import torch
+from torch import nn
+
+def mixup(samples):
+    x, y = torch.utils.data.default_collate(samples)
+    weight = torch.rand(()) if "mixup" in style else 1.0
+    return weight * x + (1 - weight) * x.roll(1, 0), weight * y + (1 - weight) * y.roll(1, 0)
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(samples)
+
+def loss_of(out, y, has_pairs=False):
+    loss = (out - y).square().mean()
+    if has_pairs:
+        loss = loss + (out @ out.T).logsumexp(1).mean()
+    return loss
+
+style = sys.argv[1]
+torch.manual_seed(0)
+samples = [*zip(torch.randn(16 * int(sys.argv[3]), 8), torch.randn(16 * int(sys.argv[3]), 3))]
+if __name__ == "__main__":
+    model = nn.Linear(8, 3)
+    first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    data = Stream() if "stream" in style else samples
+    loader = torch.utils.data.DataLoader(data, 16, collate_fn=mixup, num_workers="worker" in style)
+    for step, (x, y) in enumerate(loader):
+        optimizer.zero_grad()
+        if style == "flag":
+            loss = loss_of(model(x), y, step > 7)
+        else:
+            loss = loss_of(model(x), y)
+        loss.backward()
+        optimizer.step()
+    torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+"""
+
+
+@pytest.mark.in_ci("mixup", "mixup_stream", "flag")
+@pytest.mark.parametrize("style", ["plain", "mixup", "mixup_worker", "mixup_stream", "flag"])
+def test_a_coupling_outside_the_loop_gives_the_model_of_one_machine(run, style):  # noqa: F811
+    Path("train.py").write_text(HIDDEN)
+    run.style = style
+    options = "--speed 1 --min-bits 16"
+    _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert warnings_in(logs) == set(), logs
+    assert ("split the 16 samples" if style == "plain" else "16 rows of each call") in logs[0], logs
+    assert run.distance(0, 1) < 0.002

@@ -93,6 +93,11 @@ class OperationWatch(TorchFunctionMode):
         return self._observer(func, args, kwargs)
 
 
+def unwatched() -> AbstractContextManager[Any]:
+    """Returns a context in which no `OperationWatch` reports anything."""
+    return torch._C.DisableTorchFunction()  # type: ignore[no-any-return, unused-ignore]
+
+
 def is_custom_function(function: Any) -> bool:
     """Returns whether an operation is the `apply` of a custom autograd function."""
     owner = getattr(function, "__self__", None)

@@ -782,7 +782,19 @@ def cut_streams() -> None:
         if begun is not None and indices and (select := begun.selection(len(indices))):
             indices = _Selected(indices)
             indices.select = select
+        if begun is not None and indices and not (self._num_workers or self._num_yielded):
+            show_next_samples(self._dataset_fetcher, begun.first_samples_arrive)
         return indices
+
+    def show_next_samples(self: Any, show: Callable[[list[Any]], None]) -> None:
+        collate = self.collate_fn
+
+        def show_and_collate(samples: list[Any]) -> Any:
+            self.collate_fn = collate
+            show(samples)
+            return collate(samples)
+
+        self.collate_fn = show_and_collate
 
     def fetch_selected(self: Any, indices: Any) -> Any:
         if not isinstance(indices, _Selected):

@@ -19,4 +19,10 @@ def token_count(trainer: Any) -> int:
 def set_token_count(trainer: Any, tokens: int) -> None:
     """Replaces a `token_count` above 0, also in the metrics that wait to be logged."""
     trainer._total_train_tokens = tokens
-    getattr(trainer, "_metrics", {}).get("train", {})["num_tokens"] = [tokens]
+    waiting_metrics(trainer)["num_tokens"] = [tokens]
+
+
+def waiting_metrics(trainer: Any) -> dict[str, list[float]]:
+    """Returns the values of each training metric since the last log, which will show their mean."""
+    metrics: dict[str, list[float]] = getattr(trainer, "_metrics", {}).get("train", {})
+    return metrics

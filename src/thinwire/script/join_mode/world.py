@@ -41,7 +41,11 @@ from thinwire.script.join_mode.process.machine import (
     own_ranks,
     stop_threads,
 )
-from thinwire.script.join_mode.process.store import of_first_rank, training_driver
+from thinwire.script.join_mode.process.store import (
+    first_text_of_ranks,
+    of_first_rank,
+    training_driver,
+)
 from thinwire.script.join_mode.split.terms import mark_loss_scale
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
@@ -449,12 +453,16 @@ class JoinedWorld(World):
         number = registry.number_of(optimizer)
         self._watch_calls(models)  # The model of a later optimizer is not watched yet.
         reason = self._why_unsupported(optimizer, models)
+        is_first = not registry.numbers
         stepping = self.stepping_for(optimizer, number, reason)
         self._data.training_begins()
         splitter = self._data.splitter
         if reason or splitter.policy.takes_local_steps:
             splitter.policy.rule_out_synchronous_steps()
-        splitter.choice.first_step_ends()
+        # One rank alone may step a later optimizer, such as that of a linear probe.
+        has_all_ranks = is_first and splitter.policy.can_split_at_model
+        rank, size = own_ranks() if has_all_ranks else (0, 1)
+        splitter.choice.first_step_ends(lambda text: first_text_of_ranks(text, rank, size))
         if not (self.follower.plain or self.follower.rounds) and self._is_other_model(optimizer):
             stepping.forget_times()
         stepping.attach(optimizer, number, models)

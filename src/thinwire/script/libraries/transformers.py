@@ -5,12 +5,13 @@ from __future__ import annotations
 from contextlib import ExitStack, suppress
 from functools import partial, wraps
 from math import ceil, inf
-from typing import TYPE_CHECKING, Any
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
 from thinwire.base.command import command_options
-from thinwire.base.private_apis.trl import set_token_count, token_count
+from thinwire.base.private_apis.trl import set_token_count, token_count, waiting_metrics
 from thinwire.script.libraries.torch import (
     after_init,
     follower,
@@ -73,6 +74,13 @@ def _decision_of(trainer: Any) -> str:
     return ""
 
 
+class _TokensAt(NamedTuple):
+    """TRL's count of tokens after so many steps."""
+
+    step: int
+    tokens: int
+
+
 class JoinedCallback:
     """Skips the steps that a machine has missed, logs its traffic, and runs a final round."""
 
@@ -84,6 +92,7 @@ class JoinedCallback:
         self._steps_of_epoch = 0.0
         self._batches_of_epoch = 0
         self._has_skipped = False
+        self._last_log = _TokensAt(0, 0)
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -118,13 +127,14 @@ class JoinedCallback:
             tokens_before = token_count(self._trainer)
             loss = original_step(model, inputs, *args, **kwargs)
             if new_tokens := token_count(self._trainer) - tokens_before:
-                # TRL has seen only this part. The others' samples are taken to be as long.
+                # TRL has seen only this part. The next log replaces this estimate.
                 fraction = machine_data().splitter.part.fraction or 1.0
                 set_token_count(self._trainer, tokens_before + round(new_tokens / fraction))
             return loss
 
         @wraps(original_log)
         def patched_log(logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+            self._share_metrics(state.global_step)
             rounds = newest_rounds()
             if rounds is not None:
                 logs |= logged_figures(rounds)
@@ -143,6 +153,28 @@ class JoinedCallback:
         machine_data().activity.on_fit_begin(fit)
         if not self._trainer.is_deepspeed_enabled:  # DeepSpeed keeps thinwire's state elsewhere.
             joined_world().trainer_resumes(state.global_step)
+
+    def _share_metrics(self, step: int) -> None:
+        """Makes the metrics that TRL is about to log cover whole steps."""
+        from thinwire.script.join_mode.split.losses import whole_metrics
+
+        trainer = self._trainer
+        splitter = machine_data().splitter
+        waiting = waiting_metrics(trainer)
+        if not (waiting and trainer.model.training):
+            return
+        last = self._last_log
+        # A machine that has joined since the last log has counted other steps.
+        new_tokens = f"tokens since step {last.step}"
+        means = {name: fmean(values) for name, values in waiting.items() if values}
+        means[new_tokens] = token_count(trainer) - last.tokens
+        if splitter.other_parts.shares_losses:
+            means |= whole_metrics(means, splitter.other_parts, splitter.counted_fraction)
+        tokens = last.tokens + round(means.pop(new_tokens))
+        waiting |= {name: [mean] for name, mean in means.items()}
+        if tokens:
+            set_token_count(trainer, tokens)
+        self._last_log = _TokensAt(step, tokens)
 
     def _split_steps(self, loader: Any) -> None:
         """Decides whether this training splits its steps, and if so creates its `TrainerWindows`.

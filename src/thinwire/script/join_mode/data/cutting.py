@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from thinwire.coordination.plans.cut import Cut
@@ -9,6 +11,7 @@ from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.guess import TrainingGuess
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.batches import BatchCutter
+from thinwire.script.join_mode.split.collate import Loading
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_read_by_trainer
 
 
@@ -18,6 +21,7 @@ class SweepCut:
     Args:
         data: the objects that follow the script's data.
         role: the role of the sweep's loader.
+        loading: how that loader turns samples into a batch.
         guess: tells whether the sweep trains.
         first: the sweep's first slot, whose length counts the loader's batches.
         knows_places: False if another machine may give the same batch another index.
@@ -31,6 +35,7 @@ class SweepCut:
         self,
         data: MachineData,
         role: LoaderRole,
+        loading: Loading,
         guess: TrainingGuess,
         first: Slot,
         knows_places: bool,
@@ -40,6 +45,7 @@ class SweepCut:
         self._data = data
         self._choice = data.splitter.choice
         self._role = role
+        self._loading = loading
         self._guess = guess
         self._first = first
         self._knows_places = knows_places
@@ -63,7 +69,7 @@ class SweepCut:
     def _choose(self) -> Cut:
         role = self._role
         cut = self.cut = self._choice.cut_for(role, is_final=True)
-        self._choice.sweep_begins(role, cut, self._guess.stack)
+        self._choice.sweep_begins(role, cut, self._guess.stack, self._why_collate_looks)
         self.cutter = None
         if cut.unit == "sample":
             self.cutter = BatchCutter(
@@ -72,6 +78,17 @@ class SweepCut:
             if self._may_cut_at_once():
                 self.cutter.begin_cutting()
         return cut
+
+    def _why_collate_looks(self) -> str:
+        with self._data.sweeps.inside_loader:
+            return self._choice.collate_checks.why_looks(self._loading)
+
+    def check_collate(self, samples: list[Any]) -> None:
+        """Checks the collate function on a stream's first samples, unless that has been done."""
+        if self.cut is not None and self.cutter is not None and self._choice.applies(self.cut):
+            collate = self._loading.collate_fn
+            if reason := self._choice.collate_checks.why_mixes(collate, samples):
+                self._choice.avoid_loader(reason, is_certain=False)
 
     def _may_cut_at_once(self) -> bool:
         """Returns whether to cut batches before training is seen. Not cutting costs only time."""

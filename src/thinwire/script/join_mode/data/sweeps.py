@@ -117,7 +117,9 @@ class LoaderSweep(Iterator[Any]):
         self._guess = TrainingGuess(role, data.roles, activity, data.sweeps)
         self._seeds = SweepSeeds(data, role, self.epoch, self._resumed_from)
         first = Slot(self.epoch, 0, self._facts.length)
-        self._split = SweepCut(data, role, self._guess, first, knows_places=bool(self.place))
+        self._split = SweepCut(
+            data, role, self._facts.loading, self._guess, first, knows_places=bool(self.place)
+        )
         prospect = self._guess.prospect
         self._sampler = self._new_sampler(prospect.is_expected)
         # The loader now draws its workers' seed, which is one of the script's own random numbers.
@@ -275,6 +277,10 @@ class LoaderSweep(Iterator[Any]):
         self._stream_requests += 1
         cutter = self._split.cutter
         return None if cutter is None else cutter.selection(self._stream_requests - 1, samples)
+
+    def first_samples_arrive(self, samples: list[Any]) -> None:
+        """Runs before a stream without workers collates its first batch."""
+        self._split.check_collate(samples)
 
     def _find_repeats(self) -> None:
         """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""

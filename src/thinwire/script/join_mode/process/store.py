@@ -72,6 +72,22 @@ def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
     return result
 
 
+def first_text_of_ranks(text: str, rank: int, size: int) -> str:
+    """Returns the first text that is not empty among the ranks, all of which must call it."""
+    if size == 1:
+        return text
+    keys = [f"thinwire/texts/{next(_CALL_COUNTER)}" for _ in range(size)]
+    default_store().set(keys[rank], text)
+
+    def take_texts() -> str:
+        texts = [default_store().get(key).decode() for key in keys]
+        for key in keys:
+            default_store().delete_key(key)
+        return next(filter(None, texts), "")
+
+    return str(of_first_rank(take_texts, rank, size))
+
+
 @cache
 def own_training() -> Training:
     """Returns which of its command's trainings this process runs."""

@@ -10,6 +10,7 @@
     cuts.py       chooses what a step is divided into: samples or micro-batches
     modules.py    finds the layers that limit a cut, such as BatchNorm
     batches.py    cuts the batches of one sweep; script/libraries/windows/ assigns micro-batches
+    collate.py    checks that a loader's collate function treats each sample by itself
     whole_steps.py  keeps the first batches whole, so that a whole step can be timed
 
 If the loader yields only a part of each batch, the script's loss is that of the part. These modules

@@ -12,7 +12,7 @@ whole: `check_loss` has its losses checked, and `first_step_ends` settles the ch
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 from torch import Tensor
 
@@ -20,6 +20,7 @@ from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
+from thinwire.script.join_mode.split.collate import CollateChecks
 from thinwire.script.join_mode.split.counts import line_that_skips_short_batches
 from thinwire.script.join_mode.split.cuts import (
     MIN_SAMPLES,
@@ -78,6 +79,7 @@ class SplitChoice:
 
     Attributes:
         loops: finds the loop that reads a loader.
+        collate_checks: checks the loaders' collate functions.
         log: logs the choice.
         training: what is known about the current training.
         has_cut_batch: whether a loader has been asked for only a part of some batch.
@@ -94,6 +96,7 @@ class SplitChoice:
         loss_checks: LossChecks,
     ) -> None:
         self.loops = Loops()
+        self.collate_checks = CollateChecks()
         self.log = SplitLog()
         self.training = _Training(activity, other_parts)
         self.has_cut_batch = False
@@ -206,8 +209,10 @@ class SplitChoice:
             self._why_loops_look[key] = why_loop_looks(has_whole_batches)
         return self._why_loops_look[key]
 
-    def sweep_begins(self, role: LoaderRole, cut: Cut, stack: Hashable) -> None:
-        """Chooses the split at the model, if the loop with this call stack looks at its batch."""
+    def sweep_begins(
+        self, role: LoaderRole, cut: Cut, stack: Hashable, why_collate_looks: Callable[[], str]
+    ) -> None:
+        """Chooses the split at the model, if a sweep's loop or its loader looks at the batch."""
         cuts_samples = cut.unit == "sample"
         self._at_model.sweep_begins(cut)
         if cut.reason or self._at_model.why_needed:
@@ -216,6 +221,8 @@ class SplitChoice:
             self._why_looks = self.loops.of(role, is_final=True).why_looks if cuts_samples else ""
         else:
             self._why_looks = self.read_loop(stack, has_whole_batches=not cuts_samples)
+        if cuts_samples and not self._why_looks:
+            self._why_looks = why_collate_looks()
         may_split = self._policy.can_split_at_model and not self.training.sees_parts
         if self._why_looks and cuts_samples and may_split:
             self._split_at_model(self._why_looks)
@@ -283,19 +290,34 @@ class SplitChoice:
         if self._activity.counts.steps and not self._activity.has_new_optimizer:
             self._settle()
 
-    def first_step_ends(self) -> None:
-        """Settles where an optimizer's steps are split, once its first step has been seen."""
+    def first_step_ends(self, of_any_rank: Callable[[str], str]) -> None:
+        """Settles where an optimizer's steps are split, once its first step has been seen.
+
+        Args:
+            of_any_rank: is given this rank's reason, and returns the first among all ranks. They
+                have seen other samples, and must still come to the same choice.
+        """
         self._loss_checks.first_step_ends()
+        at_model = self._at_model
+        if reason := of_any_rank(at_model.why_needed or self._why_model_couples_samples()):
+            at_model.need(reason)
         self._settle()
+        own_cut = self.training.one_machine
+        if (reason := of_any_rank(own_cut.reason if own_cut else "")) and own_cut is None:
+            self._leave_to_one_machine(reason)
+
+    def _why_model_couples_samples(self) -> str:
+        refusal = self._at_model.checks.refusal
+        # A recurrent model may keep a state for each row, which stays on one machine.
+        cuts_samples = self.split is self.training.in_loader
+        if cuts_samples and refusal and self._model_couples_samples and not self.needs_steady_rows:
+            return refusal.reason
+        return ""
 
     def _settle(self) -> None:
         at_model = self._at_model
         refusal = at_model.checks.refusal
         model_cut = at_model.checks.cut
-        # A recurrent model may keep a state for each row, which stays on one machine.
-        cuts_samples = self.split is self.training.in_loader
-        if cuts_samples and refusal and self._model_couples_samples and not self.needs_steady_rows:
-            at_model.need(refusal.reason)
         reason = at_model.why_needed
         if not (reason and self._policy.can_split_at_model and model_cut is not None):
             at_model.stop()

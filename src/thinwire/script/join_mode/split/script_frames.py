@@ -17,6 +17,8 @@ from thinwire.script.loops import LIBRARY_PACKAGES
 TRAINERS = ("lightning", "pytorch_lightning", "transformers", "deepspeed")
 OWN_TRAINERS = (*TRAINERS, "keras", "trl", "ultralytics")
 """Packages whose loops divide each metric by the number of samples that they have received."""
+FIXED_LOSSES = (*OWN_TRAINERS, "peft")
+"""Packages that choose the terms of a loss by fixed settings, such as `num_labels`."""
 
 
 def is_of_library(frame: FrameType, packages: tuple[str, ...] = TRAINERS) -> bool:
@@ -25,9 +27,11 @@ def is_of_library(frame: FrameType, packages: tuple[str, ...] = TRAINERS) -> boo
     return package in LIBRARY_PACKAGES or package in packages
 
 
-def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
+def frames_outside(
+    packages: tuple[str, ...], first: FrameType | None = None
+) -> Iterator[FrameType]:
     """Yields the active stack frames for which `is_of_library` is False, innermost first."""
-    frame = inspect.currentframe()
+    frame = first or inspect.currentframe()
     while frame is not None:
         if not is_of_library(frame, packages):
             yield frame

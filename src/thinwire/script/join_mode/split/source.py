@@ -5,12 +5,15 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType
 from typing import Any
+
+from thinwire.coordination.machine.inputs import is_of_user
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 Function = Definition | ast.Module
@@ -59,6 +62,24 @@ def changing_attributes(tree: ast.Module) -> set[str]:
     constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") == "__init__")
     nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
     return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}
+
+
+def is_set_by_user(attribute: str) -> bool:
+    """Returns whether any module of the user sets an attribute outside a constructor."""
+    names = (getattr(module, "__dict__", {}) for module in [*sys.modules.values()])
+    files = (file for each in names if isinstance(file := each.get("__file__"), str))
+    sources = (file for file in files if file.endswith(".py") and is_of_user(file))
+    # Parsing is slow, so only the files that mention it are parsed.
+    mentions = (file for file in sources if f".{attribute}" in "".join(linecache.getlines(file)))
+    return any(attribute in changing_attributes(tree_of(file)) for file in mentions)
+
+
+def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
+    """Yields the nodes within a function or a script, but not within its functions and classes."""
+    for node in ast.iter_child_nodes(scope):
+        if not isinstance(node, Definition | ast.ClassDef):
+            yield node
+            yield from own_nodes(node)
 
 
 def stored_names(scope: ast.AST) -> Iterator[str]:

@@ -231,7 +231,7 @@ class StepSplitter:
         step = self.step
         part = self.part
         if self.loss_checks.passes_left:
-            self.loss_checks.tape.watch.stop()
+            self.loss_checks.pause()
         if part.place != self.batch.place:  # The batch was a guess, or Accelerate has read ahead.
             self.batch = OpenBatch(part.place)
         self.batch.pass_begins()

@@ -10,11 +10,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
+from thinwire.script.join_mode.split.script_frames import FIXED_LOSSES
 from thinwire.script.join_mode.split.source import (
     changing_attributes,
     changing_names,
     function_of,
+    is_set_by_user,
     name_of,
     names_seen_by,
     stored_names,
@@ -44,8 +45,17 @@ class Conditions:
         self._changing_names = changing_names(tree_of(file))
         self._changing_attributes = changing_attributes(tree_of(file))
         self._flags = {*_boolean_arguments(function)}
+        self._assumed: dict[str, bool] = {}
         loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
         self._set_in_loops = {name for loop in loops for name in stored_names(loop)}
+
+    def assume(self, varies: Mapping[str, bool]) -> None:
+        """Records for some variables whether they change from step to step."""
+        self._assumed |= varies
+
+    def is_reassigned(self, attribute: str) -> bool:
+        """Returns whether this file or the user's code sets an attribute outside a constructor."""
+        return attribute in self._changing_attributes or is_set_by_user(attribute)
 
     def outcome(self, test: ast.expr) -> bool | None:
         """Returns the value of a test such as `args.verbose`; None if it may change."""
@@ -80,6 +90,8 @@ class Conditions:
         return any(map(self.varies, ast.iter_child_nodes(node)))
 
     def _variable_varies(self, node: ast.Name | ast.Attribute) -> bool:
+        if isinstance(node, ast.Name) and node.id in self._assumed:
+            return self._assumed[node.id]
         if any(name_of(each) in (*_SETTINGS, "shape", "ndim") for each in ast.walk(node)):
             return False
         if isinstance(node, ast.Name) and node.id not in self._changing_names:
@@ -93,7 +105,7 @@ class Conditions:
             and not isinstance(value, Tensor)
             and value is not unknown
         ):
-            return node.attr in self._changing_attributes
+            return self.is_reassigned(node.attr)
         if value is unknown and name_of(node) in self._flags:
             return False
         is_number = isinstance(value, Number | Tensor) and not isinstance(value, bool)
@@ -141,8 +153,7 @@ def place_of_optional_term(model: nn.Module) -> str:
     for module in {type(each): each for each in model.modules()}.values():
         forward = inspect.unwrap(inspect.getattr_static(type(module), "forward"))
         code = getattr(forward, "__code__", None)
-        # These packages' models choose their losses by fixed settings, such as `num_labels`.
-        if code is None or str(forward.__module__).partition(".")[0] in ("torch", *OWN_TRAINERS):
+        if code is None or str(forward.__module__).partition(".")[0] in ("torch", *FIXED_LOSSES):
             continue
         if (function := function_of(code)) is None:
             continue

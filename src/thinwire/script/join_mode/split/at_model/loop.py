@@ -29,6 +29,7 @@ from thinwire.script.join_mode.split.source import (
     function_of,
     name_of,
     names_seen_by,
+    tree_of,
     value_of,
 )
 
@@ -44,6 +45,7 @@ MIXTURES = frozenset(("bincount", "unique", "histc", "cov", "corrcoef", "cdist",
 _SUMMARIES = REDUCTIONS | MIXTURES | {"Counter"}
 _TOTALS = ("sum", "total", "count")
 """The usual attributes of a meter that grow with its samples."""
+_SAVES = ("dump", "dumps", "save", "str", "repr")
 _LOSS_FUNCTION = re.compile(r"(?i)loss|criteri|entropy|kl_div|objective")
 _MIXES = re.compile(r"(?i)mixup|cutmix")
 _TIME = re.compile(r"(?i)time|elapsed|second|duration|\bdt\b|perf_counter|monotonic")
@@ -376,8 +378,11 @@ class _Reader:
         given = max(map(self._taint, _operands(call)), default=Taint.NONE)
         # The holder may be a class of the script, whose method is read only if it gets rows.
         is_kept = owner < Taint.ROWS and given > Taint.LOSS and isinstance(call.func, ast.Attribute)
-        if is_kept and self._is_totalled(ast.unparse(call.func).rpartition(".")[0]):
+        holder = ast.unparse(call.func).rpartition(".")[0]
+        if is_kept and self._is_totalled(holder):
             raise self._looks(node, "adds up something of the samples")
+        if is_kept and name in ("append", "extend") and not _is_only_shown(holder, self._file):
+            raise self._looks(node, "keeps something of the samples")
         is_followed = name in self._inner_functions or self._script_function(call.func) is not None
         # A closure for `optimizer.step` may hold the backward pass.
         if is_followed or any("backward" in name_of(each) for each in ast.walk(call)):
@@ -548,6 +553,25 @@ class _Reader:
 def _only_shows(statement: ast.stmt) -> bool:
     call = statement.value if isinstance(statement, ast.Expr) else None
     return isinstance(call, ast.Call) and bool(SHOWS.search(name_of(call.func)))
+
+
+def _is_only_shown(holder: str, file: str) -> bool:
+    """Returns whether a file computes nothing from a list, and only prints it or makes a record."""
+    for node in ast.walk(tree_of(file)):
+        children = (each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr))
+        reads = [each for each in children if isinstance(getattr(each, "ctx", None), ast.Load)]
+        if any(name_of(each) == holder.rpartition(".")[2] for each in reads) and not _shows(node):
+            return False
+    return True
+
+
+def _shows(node: ast.AST) -> bool:
+    """Returns whether a node only fills or shows a list among its children, or names it a field."""
+    if isinstance(node, ast.Attribute):
+        return node.attr in ("append", "extend", "clear")
+    if isinstance(node, ast.Call):
+        return bool(SHOWS.search(name_of(node.func))) or name_of(node.func) in _SAVES
+    return isinstance(node, ast.keyword | ast.Dict | ast.FormattedValue)
 
 
 def _assigned_to(names: Container[str], nodes: Iterable[ast.AST]) -> set[ast.AST]:

@@ -178,7 +178,8 @@ class ModelSplit(Split):
             layout = self.checks.layout_of(module, call, arguments)
             if layout is not None:
                 tape.add_arguments(arguments.leaves)
-                outputs = call(*args, **kwargs)
+                with self._loss_checks.optional_terms.watch.paused():  # The call may be compiled.
+                    outputs = call(*args, **kwargs)
                 tape.add_outputs(outputs, [kind is Kind.SAME for kind in layout.kinds])
                 return outputs
         return call(*args, **kwargs)

@@ -9,6 +9,7 @@ too. at_model/check.py covers what happens inside a model.
     tape.py       records them
     parts.py      divides a head's inputs into two parts, and varies one
     check.py      repeats a head with other values in one part, and compares the other's gradient
+    optional.py   reads the functions that compute a loss, for terms that only some steps have
     checks.py     decides when to record, and runs the check once for each kind of loss
 
 Read checks.py first.

@@ -15,6 +15,7 @@ from torch import Tensor
 from thinwire.base.system import REAL
 from thinwire.script.join_mode.split.loss_check.check import Unchecked, mixes_samples, parts_add_up
 from thinwire.script.join_mode.split.loss_check.head import Head
+from thinwire.script.join_mode.split.loss_check.optional import OptionalTerms
 from thinwire.script.join_mode.split.loss_check.tape import Tape
 from thinwire.script.join_mode.split.script_frames import script_line
 
@@ -43,6 +44,7 @@ class LossChecks:
 
     Attributes:
         tape: records the script's operations.
+        optional_terms: reads the script's functions.
         passes_left: the number of backward passes that are still to be recorded.
         kinds: the kinds of loss that have appeared, and whether each has been checked.
         seconds: the time that all checks have taken.
@@ -50,6 +52,7 @@ class LossChecks:
 
     def __init__(self) -> None:
         self.tape = Tape()
+        self.optional_terms = OptionalTerms()
         self.passes_left = RECORDED_PASSES
         self.kinds: dict[Kind, bool] = {}
         self.seconds = 0.0
@@ -90,6 +93,12 @@ class LossChecks:
         if is_training and self.passes_left and self.tape.samples > 1:
             self._has_recorded = True
             self.tape.watch.start()
+            self.optional_terms.watch.start()
+
+    def pause(self) -> None:
+        """Records nothing until the next call of `record`."""
+        self.tape.watch.stop()
+        self.optional_terms.watch.stop()
 
     def pass_begins(self, loss: Tensor, kind: Kind) -> None:
         """Keeps the head of a loss that is still to be checked."""
@@ -100,13 +109,14 @@ class LossChecks:
         if self._has_recorded and self.kinds.get(kind) is False:
             self.kinds[kind] = True
             self._head = self.tape.head_of(loss)
+            self.optional_terms.pass_begins()
 
     def pass_ends(self) -> Finding | None:
         """Checks the pass's loss, now that the model has freed its activations."""
         head = self._head
         self._head = None
         start_time = REAL.monotonic()
-        finding = None if head is None else _check(head, self.tape)
+        finding = None if head is None else _check(head, self.tape, self.optional_terms.reason)
         self.tape.layer_inputs = []
         self.seconds += REAL.monotonic() - start_time
         self.passes_left -= 1
@@ -129,9 +139,10 @@ class LossChecks:
         self._has_recorded = False
         self._head = None
         self.tape.clear()
+        self.optional_terms.clear()
 
 
-def _check(head: Head, tape: Tape) -> Finding | None:
+def _check(head: Head, tape: Tape, optional_term: str) -> Finding | None:
     for prepared in tape.layer_inputs:
         if mixes_samples(prepared.head, tape.samples):
             reason = f"{prepared.place} gives a model samples that depend on each other"
@@ -145,4 +156,4 @@ def _check(head: Head, tape: Tape) -> Finding | None:
     # Without a checked call, it is most likely the model itself that has read its inputs.
     if tape.library_read and tape.has_checked_call:
         return Finding(f"{tape.library_read} reads the samples' values", is_certain=False)
-    return None
+    return Finding(optional_term, is_certain=False) if optional_term else None

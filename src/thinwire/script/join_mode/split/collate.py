@@ -1,0 +1,196 @@
+"""Checks that a loader's `collate_fn` treats each sample by itself.
+
+It collates a few samples twice, the second time with another last sample. Only one row may change.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import random
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import deepcopy
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from thinwire.base.log import detail
+from thinwire.coordination.machine.inputs import is_of_user
+from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
+from thinwire.script.join_mode.split.source import function_of, names_seen_by
+from thinwire.script.join_mode.watch.content import digest_of, tensors_of
+from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
+
+SAMPLES = 4
+SEEDS = 8
+"""So many samples are collated with so many seeds, since Mixup may apply by chance."""
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+Collate = Callable[[list[Any]], Any]
+
+
+class Loading(NamedTuple):
+    """The settings by which a `DataLoader` turns samples into a batch."""
+
+    dataset: Any
+    collate_fn: Collate
+    num_workers: int
+    multiprocessing_context: Any
+    worker_init_fn: Any
+
+    @staticmethod
+    def of(loader: Any) -> Loading:
+        """Reads the settings of a loader."""
+        return Loading(*(getattr(loader, name) for name in Loading._fields))
+
+
+class CollateChecks:
+    """Checks each `collate_fn` of one process once."""
+
+    def __init__(self) -> None:
+        self._reasons: dict[object, str] = {}
+
+    def why_looks(self, loader: Loading) -> str:
+        """Returns how a loader's `collate_fn` can tell a part from a batch; "" if it cannot.
+
+        A stream without workers cannot be read twice. Its samples must go to `why_mixes`.
+        """
+        collate = loader.collate_fn
+        key = _key_of(collate)
+        if key not in self._reasons:
+            if _is_known(collate):
+                self._reasons[key] = ""
+            elif _has_state(collate):
+                self._reasons[key] = f"{_name_of(collate)} keeps something between batches"
+            elif loader.num_workers or not isinstance(loader.dataset, IterableDataset):
+                self._reasons[key] = _check_in_loader(loader)
+        return self._reasons.get(key, "")
+
+    def why_mixes(self, collate: Collate, samples: list[Any]) -> str:
+        """Like `why_looks`, with some samples at hand."""
+        key = _key_of(collate)
+        if key not in self._reasons:
+            self._reasons[key] = _why_mixes(collate, samples)
+        return self._reasons[key]
+
+
+def _unwrapped(collate: Collate) -> Any:
+    # Hugging Face's `Trainer` wraps the user's collator in an object of its own.
+    collate = getattr(collate, "data_collator", collate)
+    while isinstance(collate, partial):
+        collate = collate.func
+    return collate
+
+
+def _function_in(collate: Collate) -> Any:
+    """Returns the function that runs when a function, a method or an object is called."""
+    inner = _unwrapped(collate)
+    if not inspect.isroutine(inner):
+        inner = getattr(inner, "forward", inner.__call__)
+    return inspect.unwrap(getattr(inner, "__func__", inner))
+
+
+def _key_of(collate: Collate) -> object:
+    function = _function_in(collate)
+    return getattr(function, "__code__", type(function))
+
+
+def _name_of(collate: Collate) -> str:
+    code = getattr(_function_in(collate), "__code__", None)
+    place = "" if code is None else f" in line {code.co_firstlineno} of {code.co_filename}"
+    return f"the collate function{place}"
+
+
+def _is_known(collate: Collate) -> bool:
+    """Returns whether it comes from a package whose collators only stack and pad."""
+    module = getattr(_function_in(collate), "__module__", "") or ""
+    return module.partition(".")[0] in ("torch", *OWN_TRAINERS)
+
+
+def _has_state(collate: Collate) -> bool:
+    """Returns whether a user's function has a counter or a generator, which a check would move."""
+    function = _function_in(collate)
+    code = getattr(function, "__code__", None)
+    if code is None or not is_of_user(code.co_filename):
+        return False
+    inner = _unwrapped(collate)
+    seen = names_seen_by(function)
+    values = [seen.get(name) for name in (*code.co_names, *code.co_freevars)]
+    values += getattr(getattr(inner, "__self__", inner), "__dict__", {}).values()
+    values += [*collate.args, *collate.keywords.values()] if isinstance(collate, partial) else []
+    if any(isinstance(value, GENERATORS) for value in values):
+        return True
+    outer_names = (seen.keys() - {*code.co_varnames}) | {"self"}
+    return any(_writes_to(node, outer_names) for node in ast.walk(function_of(code) or ast.Pass()))
+
+
+def _writes_to(node: ast.AST, names: set[str]) -> bool:
+    if isinstance(node, ast.Global | ast.Nonlocal):
+        return True
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        owner = node.value.func
+        is_write = isinstance(owner, ast.Attribute) and owner.attr in ("append", "extend", "update")
+    elif isinstance(node, ast.Attribute | ast.Subscript):
+        owner = node
+        is_write = isinstance(node.ctx, ast.Store)
+    else:
+        return False
+    while isinstance(owner, ast.Attribute | ast.Subscript):
+        owner = owner.value
+    return is_write and isinstance(owner, ast.Name) and owner.id in names
+
+
+def _check_in_loader(loader: Loading) -> str:
+    """Runs the check where the loader collates, since a dataset may open its files on first use."""
+    try:
+        sampler = None
+        if not isinstance(loader.dataset, IterableDataset):
+            size = len(loader.dataset)
+            sampler = sorted({size * n // SAMPLES for n in range(SAMPLES)})
+        checker: Iterable[str] = DataLoader(
+            loader.dataset,
+            batch_size=SAMPLES,
+            sampler=sampler,
+            collate_fn=partial(_why_mixes, loader.collate_fn),
+            num_workers=min(1, loader.num_workers),
+            multiprocessing_context=loader.multiprocessing_context,
+            worker_init_fn=loader.worker_init_fn,
+            generator=torch.Generator(),
+        )
+        with warnings.catch_warnings(), IsolatedRNGState([0] * len(HOST_RNGS)).active():
+            warnings.simplefilter("ignore")
+            return next(iter(checker), "")
+    except Exception as error:  # The dataset may need keys that are no integers.
+        detail("the collate function is not checked: %r", error)
+        return ""
+
+
+def _why_mixes(collate: Collate, samples: list[Any]) -> str:
+    samples = samples[:SAMPLES]
+    for seed in range(SEEDS if len(samples) > 2 else 0):
+        samples = [*samples[1:], samples[0]]
+        try:
+            first = _fields_with_rows(collate, samples, seed)
+            second = _fields_with_rows(collate, [*samples[:-1], samples[1]], seed)
+        except Exception as error:
+            return f"{_name_of(collate)} fails on a part of a batch ({error!r})"
+        for before, after in zip(first, second, strict=False):
+            # Other padding changes every row. A collator may also sort its rows.
+            if before.shape == after.shape and len({*_rows(after)} - {*_rows(before)}) > 1:
+                return f"{_name_of(collate)} makes the samples of a batch depend on each other"
+    return ""
+
+
+def _fields_with_rows(collate: Collate, samples: Sequence[Any], seed: int) -> list[Tensor]:
+    # A collator may change its samples in place, and the two that are equal must stay apart.
+    with IsolatedRNGState([seed] * len(HOST_RNGS)).active():
+        batch = collate([deepcopy(sample) for sample in samples])
+    return [tensor for tensor in tensors_of(batch) if len(tensor) == len(samples)]
+
+
+def _rows(tensor: Tensor) -> Iterator[int]:
+    return map(digest_of, tensor)
