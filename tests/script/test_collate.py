@@ -1,6 +1,7 @@
 """A collate function that mixes or counts samples is found, and the check leaves no trace."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -53,7 +54,16 @@ class Counting:
     tokens = 0
 
     def __call__(self, samples):
+        self.count(samples)
+        return torch.stack(samples)
+
+    def count(self, samples):
         self.tokens += sum(map(len, samples))
+
+
+class Configuring:
+    def __call__(self, samples):
+        self.padding_side = "left"
         return torch.stack(samples)
 
 
@@ -69,7 +79,9 @@ class Counting:
         (ROWS, partial(mixup, partners=lambda x: x.flip(0)), "depend on each other"),
         (ROWS, partial(mixup, partners=lambda x: x[torch.randperm(len(x))], chance=0.5), "depend"),
         (ROWS, centered, "depend on each other"),
-        (ROWS, lambda samples: torch.stack(samples).view(16, 5), "fails on a part"),
+        (SEQUENCES, lambda samples: torch.stack(samples, 0), ""),
+        (ROWS, Configuring(), ""),
+        (ROWS, lambda samples: SimpleNamespace(x=centered(samples)), "depend on each other"),
         (ROWS, with_own_generator, "keeps something"),
         (ROWS, listing, "keeps something"),
         (ROWS, Counting(), "keeps something"),

@@ -34,6 +34,11 @@ class Criterion(nn.Module):
         total = self.inner(out, y)
         {}
         return total
+
+def warmed_up(out, epoch):
+    if epoch < 5:
+        return 0.0
+    return pairs(out)
 """
 SCRIPT = """
 import torch
@@ -93,6 +98,9 @@ def reason_for(tmp_path, monkeypatch):
         ("terms = [total]; is_late = self.epoch > 3\n        if is_late: terms.append(pairs(out))"
          "\n        total = sum(terms)", ""),
         ("total = self.other(out, y)", ""),
+        ("on = False\n        if self.epoch: on = True\n        if on: total = pairs(out)", ""),
+        ("if self.epoch in (3, 5): total = total + pairs(out)", ""),
+        ("if self.other is None: total = total + pairs(out)", ""),
         (FLAGGED, ", step > 3"),
         (FLAGGED, ", has_pairs=step > 3"),
         ("if alpha > 3: total = total + pairs(out)", ", alpha=step"),
@@ -100,7 +108,7 @@ def reason_for(tmp_path, monkeypatch):
 )  # fmt: skip
 def test_a_term_that_a_package_adds_later_is_found(reason_for, line, arguments):
     reason = reason_for(line, CALL.format(arguments))
-    number = 26 if "is_late" in line else 25
+    number = 25 + line.count("\n", 0, line.find("pairs"))
     assert reason.startswith(f"line {number} of ")
     assert reason.endswith("losses.py changes the loss only in some steps")
 
@@ -114,6 +122,7 @@ def test_a_term_that_a_package_adds_later_is_found(reason_for, line, arguments):
         ("scale = self.epoch / 3 if self.epoch < 3 else 1; total = (1 + scale) * total", ""),
         ("if self.epoch > 3: hits = (out.argmax(1) == y).sum()", ""),
         (FLAGGED, ""),
+        (FLAGGED, ", alpha=step"),
         (FLAGGED, ", has_pairs=ALPHA > 1"),
         ("if alpha >= 0: total = total + alpha * out.square().mean()", ", alpha=ALPHA"),
     ],
@@ -133,3 +142,15 @@ def test_a_loss_function_that_the_loop_replaces_is_found(reason_for, line):
     reason = reason_for("pass", line)
     assert reason.startswith("line 13 of ")
     assert "train.py" in reason
+
+
+def test_a_term_that_is_still_a_plain_zero_is_found(reason_for):
+    reason = reason_for("pass", "loss = criterion(out, y) + package.warmed_up(out, step)")
+    assert reason.startswith("line 30 of ")
+
+
+def test_a_backward_pass_that_may_be_skipped_changes_no_term(reason_for, monkeypatch):
+    passes = "if torch.isfinite(loss): checks.pass_begins(loss, ()) or loss.backward()"
+    script = SCRIPT.replace("checks.pass_begins(loss, ())\n    loss.backward()", passes)
+    monkeypatch.setitem(globals(), "SCRIPT", script.replace(" or ", "; "))
+    assert reason_for("pass", CALL.format("")) == ""

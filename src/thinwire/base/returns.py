@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -35,6 +36,8 @@ class ReturnWatch:
         self._thread = get_ident()
         if sys.monitoring.get_tool(TOOL_ID) is None:
             sys.monitoring.use_tool_id(TOOL_ID, "thinwire")
+            if hasattr(os, "register_at_fork"):  # A loader's worker would never stop it.
+                os.register_at_fork(after_in_child=_stop_events)
         sys.monitoring.register_callback(TOOL_ID, sys.monitoring.events.PY_RETURN, self._report)
         sys.monitoring.set_events(TOOL_ID, sys.monitoring.events.PY_RETURN)
 
@@ -42,7 +45,7 @@ class ReturnWatch:
         """Stops reporting."""
         if self._thread is not None:
             self._thread = None
-            sys.monitoring.set_events(TOOL_ID, sys.monitoring.events.NO_EVENTS)
+            _stop_events()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -60,3 +63,7 @@ class ReturnWatch:
         if get_ident() != self._thread or own_frame is None or own_frame.f_back is None:
             return None
         return None if self._observer(own_frame.f_back, result) else sys.monitoring.DISABLE
+
+
+def _stop_events() -> None:
+    sys.monitoring.set_events(TOOL_ID, sys.monitoring.events.NO_EVENTS)

@@ -63,6 +63,8 @@ KEEPS = [
     "labels.extend(y.tolist()); print(Counter(labels))",
     "labels.extend(y.tolist()); print(len(set(labels)))",
     "labels.append(y.tolist()); sampler.prefer(labels)",
+    "labels.extend(y.tolist()); score = weights_of(y=labels)",
+    "history['labels'].extend(y.tolist())",
     "total = max(total, out.max().item())",
     "step % 9 or metric.update(out, y)",
     "targets[y] = out.detach()",

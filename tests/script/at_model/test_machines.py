@@ -185,7 +185,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.in_ci("mixup", "mixup_stream", "flag")
-@pytest.mark.parametrize("style", ["plain", "mixup", "mixup_worker", "mixup_stream", "flag"])
+@pytest.mark.parametrize(
+    "style", ["plain", "mixup", "mixup_worker", "mixup_stream", "mixup_stream_worker", "flag"]
+)
 def test_a_coupling_outside_the_loop_gives_the_model_of_one_machine(run, style):  # noqa: F811
     Path("train.py").write_text(HIDDEN)
     run.style = style

@@ -15,7 +15,7 @@ from multiprocessing import get_start_method
 from multiprocessing.process import BaseProcess
 from operator import attrgetter, is_, not_, setitem
 from types import FrameType, MethodType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from weakref import ref
 
 import torch
@@ -714,13 +714,34 @@ class _RawBatches(Iterator[Any]):
         self._iterator, self._take = ref(iterator), take  # Its workers end when it is dropped.
 
     def __next__(self) -> Any:
-        return self._take(self._iterator())
+        iterator: Any = self._iterator()
+        batch = self._take(iterator)
+        if not isinstance(batch, _Faulted):
+            return batch
+        iterator._thinwire_stream.collate_has_fault(batch.fault)
+        return batch.batch
+
+
+class _Faulted(NamedTuple):
+    """A stream's batch, and what a check has found in its collate function."""
+
+    batch: Any
+    fault: str
 
 
 class _Selected(list[Any]):
-    """The indices of a stream's batch, with a function that selects the samples to collate."""
+    """The indices of a stream's batch, with functions that select its samples and check them."""
 
-    select: Callable[[int], list[int]]
+    select: Callable[[int], list[int]] | None
+    check: Callable[[Any, list[Any]], str] | None
+
+    def collate(self, collate_fn: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
+        """Returns the batch of the selected samples."""
+        fault = self.check(collate_fn, samples) if self.check else ""
+        if self.select:
+            samples = [samples[n] for n in self.select(len(samples))]
+        batch = collate_fn(samples)
+        return _Faulted(batch, fault) if fault else batch
 
 
 def around_new_workers(context: Callable[[], AbstractContextManager[None]]) -> None:
@@ -779,28 +800,18 @@ def cut_streams() -> None:
     def next_selected(self: Any) -> Any:
         indices = next_index(self)
         begun = getattr(self, "_thinwire_stream", None)
-        if begun is not None and indices and (select := begun.selection(len(indices))):
-            indices = _Selected(indices)
-            indices.select = select
-        if begun is not None and indices and not (self._num_workers or self._num_yielded):
-            show_next_samples(self._dataset_fetcher, begun.first_samples_arrive)
-        return indices
-
-    def show_next_samples(self: Any, show: Callable[[list[Any]], None]) -> None:
-        collate = self.collate_fn
-
-        def show_and_collate(samples: list[Any]) -> Any:
-            self.collate_fn = collate
-            show(samples)
-            return collate(samples)
-
-        self.collate_fn = show_and_collate
+        if begun is None or not indices:
+            return indices
+        selected = _Selected(indices)
+        selected.select = begun.selection(len(indices))
+        selected.check = begun.collate_check()
+        return selected if selected.select or selected.check else indices
 
     def fetch_selected(self: Any, indices: Any) -> Any:
         if not isinstance(indices, _Selected):
             return fetch(self, indices)
         collate = self.collate_fn
-        self.collate_fn = lambda rows: collate([rows[n] for n in indices.select(len(rows))])
+        self.collate_fn = functools.partial(indices.collate, collate)
         try:
             return fetch(self, indices)
         finally:

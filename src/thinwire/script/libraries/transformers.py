@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack, suppress
 from functools import partial, wraps
-from math import ceil, inf
+from math import ceil, inf, isnan
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -134,7 +134,8 @@ class JoinedCallback:
 
         @wraps(original_log)
         def patched_log(logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-            self._share_metrics(state.global_step)
+            if "loss" in logs:  # Only one machine may log anything else.
+                self._share_metrics(state.global_step)
             rounds = newest_rounds()
             if rounds is not None:
                 logs |= logged_figures(rounds)
@@ -161,12 +162,13 @@ class JoinedCallback:
         trainer = self._trainer
         splitter = machine_data().splitter
         waiting = waiting_metrics(trainer)
-        if not (waiting and trainer.model.training):
+        if not waiting:
             return
         last = self._last_log
         # A machine that has joined since the last log has counted other steps.
         new_tokens = f"tokens since step {last.step}"
         means = {name: fmean(values) for name, values in waiting.items() if values}
+        means = {name: mean for name, mean in means.items() if not isnan(mean)}  # TRL skips NaNs.
         means[new_tokens] = token_count(trainer) - last.tokens
         if splitter.other_parts.shares_losses:
             means |= whole_metrics(means, splitter.other_parts, splitter.counted_fraction)

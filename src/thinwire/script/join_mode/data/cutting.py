@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 
 from thinwire.coordination.plans.cut import Cut
@@ -83,12 +81,10 @@ class SweepCut:
         with self._data.sweeps.inside_loader:
             return self._choice.collate_checks.why_looks(self._loading)
 
-    def check_collate(self, samples: list[Any]) -> None:
-        """Checks the collate function on a stream's first samples, unless that has been done."""
-        if self.cut is not None and self.cutter is not None and self._choice.applies(self.cut):
-            collate = self._loading.collate_fn
-            if reason := self._choice.collate_checks.why_mixes(collate, samples):
-                self._choice.avoid_loader(reason, is_certain=False)
+    def is_collate_check_due(self) -> bool:
+        """Returns True once, if a stream's samples are cut and its collate function is unknown."""
+        is_cut = self.cut is not None and self.cutter is not None and self._choice.applies(self.cut)
+        return is_cut and self._choice.collate_checks.is_due(self._loading)
 
     def _may_cut_at_once(self) -> bool:
         """Returns whether to cut batches before training is seen. Not cutting costs only time."""

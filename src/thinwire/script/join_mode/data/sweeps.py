@@ -36,6 +36,7 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import DataPosition
 from thinwire.script.join_mode.data.sampler import ShardingSampler
 from thinwire.script.join_mode.data.seeds import SweepSeeds
+from thinwire.script.join_mode.split.collate import why_mixes
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
 from thinwire.script.join_mode.watch.caches import cache_in_loop
@@ -278,9 +279,13 @@ class LoaderSweep(Iterator[Any]):
         cutter = self._split.cutter
         return None if cutter is None else cutter.selection(self._stream_requests - 1, samples)
 
-    def first_samples_arrive(self, samples: list[Any]) -> None:
-        """Runs before a stream without workers collates its first batch."""
-        self._split.check_collate(samples)
+    def collate_check(self) -> Callable[[Any, list[Any]], str] | None:
+        """Returns a check of the collate function for a stream's next samples, if one is due."""
+        return why_mixes if self._split.is_collate_check_due() else None
+
+    def collate_has_fault(self, reason: str) -> None:
+        """Stops cutting batches, since that check has failed."""
+        self._data.splitter.choice.avoid_loader(reason, is_certain=False)
 
     def _find_repeats(self) -> None:
         """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""

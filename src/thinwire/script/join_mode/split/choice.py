@@ -52,7 +52,7 @@ class _Training:
         modules: the properties of the script's modules; None until they are needed.
         doubt: why the loss could not be checked; "" if it could.
         sees_parts: whether the user has accepted parts, since the calls cannot be split.
-        keeps_batches: whether loaders yield whole batches, although they could be cut.
+        why_whole: why loaders yield whole batches, although they could be cut; otherwise "".
         one_machine: the cut of a run that leaves its steps to one machine; otherwise None.
     """
 
@@ -61,7 +61,7 @@ class _Training:
         self.modules: Modules | None = None
         self.doubt = ""
         self.sees_parts = False
-        self.keeps_batches = False
+        self.why_whole = ""
         self.one_machine: Cut | None = None
 
 
@@ -126,7 +126,7 @@ class SplitChoice:
             return self._at_model if training.one_machine is None else NO_SPLIT
         if cut.unit == "micro-batch":
             return self._windows
-        cuts_samples = cut.unit == "sample" and not (training.keeps_batches or cut.reason)
+        cuts_samples = cut.unit == "sample" and not (training.why_whole or cut.reason)
         return training.in_loader if cuts_samples else NO_SPLIT
 
     @property
@@ -137,7 +137,7 @@ class SplitChoice:
     def applies(self, cut: Cut) -> bool:
         """Returns False if the cut divides nothing, or the script needs whole batches after all."""
         if cut.unit == "sample":
-            return not (self.training.keeps_batches or cut.reason or self._at_model.why_needed)
+            return not (self.training.why_whole or cut.reason or self._at_model.why_needed)
         return cut.unit == "micro-batch"
 
     @property
@@ -299,12 +299,16 @@ class SplitChoice:
         """
         self._loss_checks.first_step_ends()
         at_model = self._at_model
+        training = self.training
+        training.doubt = of_any_rank(training.doubt)
         if reason := of_any_rank(at_model.why_needed or self._why_model_couples_samples()):
             at_model.need(reason)
         self._settle()
-        own_cut = self.training.one_machine
+        own_cut = training.one_machine
         if (reason := of_any_rank(own_cut.reason if own_cut else "")) and own_cut is None:
             self._leave_to_one_machine(reason)
+        if (reason := of_any_rank(training.why_whole)) and not training.why_whole:
+            self.keep_batches(reason)
 
     def _why_model_couples_samples(self) -> str:
         refusal = self._at_model.checks.refusal
@@ -364,15 +368,15 @@ class SplitChoice:
             training.one_machine = for_one_machine(reason)
             self.log.one_machine(reason, may_accept)
         self._step_sampler.use_cut(training.one_machine)
-        training.keeps_batches = True
+        training.why_whole = reason
 
     def keep_batches(self, reason: str) -> None:
         """Stops cutting batches, so that each machine computes whole steps."""
-        self.training.keeps_batches = True
+        self.training.why_whole = reason
         self.log.whole_steps(reason)
 
     def trains_alone(self) -> None:
         """Stops cutting batches, since no other machine could compute the remaining samples."""
-        self.training.keeps_batches = True
+        self.training.why_whole = "this machine trains alone"
         self._loss_checks.stop()
         self.log.whole_steps_are_explained()

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from thinwire.base.log import detail
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
-from thinwire.script.join_mode.split.source import function_of, names_seen_by
+from thinwire.script.join_mode.split.source import CONSTRUCTORS, function_of, name_of, names_seen_by
 from thinwire.script.join_mode.watch.content import digest_of, tensors_of
 from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
 
@@ -30,6 +30,7 @@ SAMPLES = 4
 SEEDS = 8
 """So many samples are collated with so many seeds, since Mixup may apply by chance."""
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+_ADDING_METHODS = ("append", "extend", "update", "add")
 Collate = Callable[[list[Any]], Any]
 
 
@@ -57,7 +58,7 @@ class CollateChecks:
     def why_looks(self, loader: Loading) -> str:
         """Returns how a loader's `collate_fn` can tell a part from a batch; "" if it cannot.
 
-        A stream without workers cannot be read twice. Its samples must go to `why_mixes`.
+        A stream cannot be read twice, so it must call `why_mixes` itself if `is_due` says so.
         """
         collate = loader.collate_fn
         key = _key_of(collate)
@@ -66,21 +67,23 @@ class CollateChecks:
                 self._reasons[key] = ""
             elif _has_state(collate):
                 self._reasons[key] = f"{_name_of(collate)} keeps something between batches"
-            elif loader.num_workers or not isinstance(loader.dataset, IterableDataset):
+            elif not isinstance(loader.dataset, IterableDataset):
                 self._reasons[key] = _check_in_loader(loader)
         return self._reasons.get(key, "")
 
-    def why_mixes(self, collate: Collate, samples: list[Any]) -> str:
-        """Like `why_looks`, with some samples at hand."""
-        key = _key_of(collate)
-        if key not in self._reasons:
-            self._reasons[key] = _why_mixes(collate, samples)
-        return self._reasons[key]
+    def is_due(self, stream: Loading) -> bool:
+        """Returns True once for a stream whose `collate_fn` is still to be checked."""
+        key = _key_of(stream.collate_fn)
+        if self.why_looks(stream) or key in self._reasons:
+            return False
+        self._reasons[key] = ""
+        return True
 
 
 def _unwrapped(collate: Collate) -> Any:
     # Hugging Face's `Trainer` wraps the user's collator in an object of its own.
-    collate = getattr(collate, "data_collator", collate)
+    if type(collate).__module__.startswith("transformers"):
+        collate = getattr(collate, "data_collator", collate)
     while isinstance(collate, partial):
         collate = collate.func
     return collate
@@ -107,55 +110,71 @@ def _name_of(collate: Collate) -> str:
 
 def _is_known(collate: Collate) -> bool:
     """Returns whether it comes from a package whose collators only stack and pad."""
-    module = getattr(_function_in(collate), "__module__", "") or ""
+    module = getattr(_unwrapped(collate), "__module__", None) or ""
     return module.partition(".")[0] in ("torch", *OWN_TRAINERS)
 
 
 def _has_state(collate: Collate) -> bool:
-    """Returns whether a user's function has a counter or a generator, which a check would move."""
-    function = _function_in(collate)
-    code = getattr(function, "__code__", None)
-    if code is None or not is_of_user(code.co_filename):
-        return False
+    """Returns whether a user's collator has a counter or a generator, which a check would move."""
     inner = _unwrapped(collate)
-    seen = names_seen_by(function)
-    values = [seen.get(name) for name in (*code.co_names, *code.co_freevars)]
-    values += getattr(getattr(inner, "__self__", inner), "__dict__", {}).values()
+    owner = getattr(inner, "__self__", inner)
+    methods = [] if inspect.isroutine(owner) else vars(type(owner)).values()
+    functions = [
+        function
+        for function in (_function_in(collate), *methods)
+        if inspect.isfunction(function)
+        and function.__name__ not in CONSTRUCTORS
+        and is_of_user(function.__code__.co_filename)
+    ]
+    if not inspect.isroutine(inner):
+        values = [*getattr(inner, "__dict__", {}).values()]
+    else:  # The other methods of a dataset or a module do not run.
+        functions = functions[:1]
+        values = []
     values += [*collate.args, *collate.keywords.values()] if isinstance(collate, partial) else []
-    if any(isinstance(value, GENERATORS) for value in values):
-        return True
-    outer_names = (seen.keys() - {*code.co_varnames}) | {"self"}
-    return any(_writes_to(node, outer_names) for node in ast.walk(function_of(code) or ast.Pass()))
+    for function in functions:
+        code = function.__code__
+        seen = names_seen_by(function) | getattr(owner, "__dict__", {})
+        values += [seen.get(name) for name in (*code.co_names, *code.co_freevars)]
+        local_names = {*code.co_varnames, *code.co_cellvars} - {"self"}
+        if any(_keeps(node, local_names) for node in ast.walk(function_of(code) or ast.Pass())):
+            return True
+    return any(isinstance(value, GENERATORS) for value in values)
 
 
-def _writes_to(node: ast.AST, names: set[str]) -> bool:
-    if isinstance(node, ast.Global | ast.Nonlocal):
-        return True
+def _keeps(node: ast.AST, local_names: set[str]) -> bool:
+    """Returns whether a statement counts or stores something outside its function."""
+    target: ast.expr
+    if isinstance(node, ast.AugAssign):
+        return isinstance(node.target, ast.Attribute) or _is_outside(node.target, local_names)
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-        owner = node.value.func
-        is_write = isinstance(owner, ast.Attribute) and owner.attr in ("append", "extend", "update")
-    elif isinstance(node, ast.Attribute | ast.Subscript):
-        owner = node
-        is_write = isinstance(node.ctx, ast.Store)
-    else:
+        target = node.value.func
+        return name_of(target) in _ADDING_METHODS and _is_outside(target, local_names)
+    if not isinstance(node, ast.Assign):
         return False
-    while isinstance(owner, ast.Attribute | ast.Subscript):
-        owner = owner.value
-    return is_write and isinstance(owner, ast.Name) and owner.id in names
+    target = node.targets[0]
+    # A setting, as in `self.tokenizer.padding_side = "left"`, is the same for each batch.
+    is_setting = not any(
+        name_of(n) in {*local_names, name_of(target)} - {""} for n in ast.walk(node.value)
+    )
+    return not is_setting and _is_outside(target, local_names)
+
+
+def _is_outside(target: ast.expr, local_names: set[str]) -> bool:
+    while isinstance(target, ast.Attribute | ast.Subscript):
+        target = target.value
+    return isinstance(target, ast.Name) and target.id not in local_names
 
 
 def _check_in_loader(loader: Loading) -> str:
     """Runs the check where the loader collates, since a dataset may open its files on first use."""
     try:
-        sampler = None
-        if not isinstance(loader.dataset, IterableDataset):
-            size = len(loader.dataset)
-            sampler = sorted({size * n // SAMPLES for n in range(SAMPLES)})
+        size = len(loader.dataset)
         checker: Iterable[str] = DataLoader(
             loader.dataset,
             batch_size=SAMPLES,
-            sampler=sampler,
-            collate_fn=partial(_why_mixes, loader.collate_fn),
+            sampler=sorted({size * n // SAMPLES for n in range(SAMPLES)}),
+            collate_fn=partial(why_mixes, loader.collate_fn),
             num_workers=min(1, loader.num_workers),
             multiprocessing_context=loader.multiprocessing_context,
             worker_init_fn=loader.worker_init_fn,
@@ -169,15 +188,17 @@ def _check_in_loader(loader: Loading) -> str:
         return ""
 
 
-def _why_mixes(collate: Collate, samples: list[Any]) -> str:
+def why_mixes(collate: Collate, samples: list[Any]) -> str:
+    """Says that a function makes these samples depend on each other; "" if it does not."""
     samples = samples[:SAMPLES]
     for seed in range(SEEDS if len(samples) > 2 else 0):
         samples = [*samples[1:], samples[0]]
         try:
             first = _fields_with_rows(collate, samples, seed)
             second = _fields_with_rows(collate, [*samples[:-1], samples[1]], seed)
-        except Exception as error:
-            return f"{_name_of(collate)} fails on a part of a batch ({error!r})"
+        except Exception as error:  # A sampler may put only samples of one shape together.
+            detail("the collate function is not checked: %r", error)
+            break
         for before, after in zip(first, second, strict=False):
             # Other padding changes every row. A collator may also sort its rows.
             if before.shape == after.shape and len({*_rows(after)} - {*_rows(before)}) > 1:
@@ -189,7 +210,8 @@ def _fields_with_rows(collate: Collate, samples: Sequence[Any], seed: int) -> li
     # A collator may change its samples in place, and the two that are equal must stay apart.
     with IsolatedRNGState([seed] * len(HOST_RNGS)).active():
         batch = collate([deepcopy(sample) for sample in samples])
-    return [tensor for tensor in tensors_of(batch) if len(tensor) == len(samples)]
+    tensors = tensors_of(batch) or tensors_of(getattr(batch, "__dict__", None))
+    return [tensor for tensor in tensors if len(tensor) == len(samples)]
 
 
 def _rows(tensor: Tensor) -> Iterator[int]:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import ast
-import inspect
 import linecache
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any
 
 from thinwire.coordination.machine.inputs import is_of_user
 
+CONSTRUCTORS = ("__init__", "__post_init__", "setup")
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 Function = Definition | ast.Module
 
@@ -59,14 +59,16 @@ def changing_names(tree: ast.Module) -> set[str]:
 @lru_cache(32)
 def changing_attributes(tree: ast.Module) -> set[str]:
     """Returns the attributes that a file sets outside a constructor."""
-    constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") == "__init__")
+    constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") in CONSTRUCTORS)
     nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
     return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}
 
 
 def is_set_by_user(attribute: str) -> bool:
     """Returns whether any module of the user sets an attribute outside a constructor."""
-    names = (getattr(module, "__dict__", {}) for module in [*sys.modules.values()])
+    modules = (each for each in [*sys.modules.values()] if issubclass(type(each), ModuleType))
+    # Any ordinary access would import a lazy module.
+    names = (object.__getattribute__(module, "__dict__") for module in modules)
     files = (file for each in names if isinstance(file := each.get("__file__"), str))
     sources = (file for file in files if file.endswith(".py") and is_of_user(file))
     # Parsing is slow, so only the files that mention it are parsed.
@@ -90,7 +92,11 @@ def stored_names(scope: ast.AST) -> Iterator[str]:
 
 def names_seen_by(function: Any) -> dict[str, Any]:
     """Returns a function's globals, and the variables of its closure."""
-    return {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+    names = {**function.__globals__}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has not been set.
+            names[name] = cell.cell_contents
+    return names
 
 
 def name_of(node: ast.AST) -> str:

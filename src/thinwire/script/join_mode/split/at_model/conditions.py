@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Number
 from typing import Any
@@ -46,8 +47,14 @@ class Conditions:
         self._changing_attributes = changing_attributes(tree_of(file))
         self._flags = {*_boolean_arguments(function)}
         self._assumed: dict[str, bool] = {}
-        loops = (node for node in ast.walk(function) if isinstance(node, ast.For | ast.While))
+        loops = [node for node in ast.walk(function) if isinstance(node, ast.For | ast.While)]
         self._set_in_loops = {name for loop in loops for name in stored_names(loop)}
+        self._attributes_set_in_loops = {
+            node.attr
+            for loop in loops
+            for node in ast.walk(loop)
+            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        }
 
     def assume(self, varies: Mapping[str, bool]) -> None:
         """Records for some variables whether they change from step to step."""
@@ -71,6 +78,7 @@ class Conditions:
         if isinstance(node, ast.Compare):
             return all(map(self._is_fixed, [node.left, *node.comparators]))
         is_option = isinstance(node, ast.Attribute) and name_of(node.value) in OPTIONS
+        is_option &= name_of(node) not in self._attributes_set_in_loops
         is_global = isinstance(node, ast.Name) and node.id not in self._changing_names
         value = value_of(node, self._values)
         is_words = isinstance(value, list | tuple) and {*map(type, value)} == {str}
@@ -80,16 +88,32 @@ class Conditions:
     def varies(self, node: ast.AST) -> bool:
         """Returns whether a test depends on a count, a random number or a tensor's values."""
         if isinstance(node, ast.Compare) and isinstance(node.ops[0], _STRUCTURE_TESTS):
-            return False
+            return self._may_be_replaced(node.left) or (
+                isinstance(node.ops[0], ast.In | ast.NotIn) and self._is_counter(node.left)
+            )
         if isinstance(node, ast.Compare) and any(map(_is_text, node.comparators)):
             return False  # Such a test selects a mode, or a phase.
+        if isinstance(node, ast.Call) and name_of(node.func) == "len" and node.args:
+            return isinstance(value_of(node.args[0], self._values), deque) or (
+                isinstance(node.args[0], ast.Attribute) and self._may_be_replaced(node.args[0])
+            )
         if isinstance(node, ast.Call):
             return name_of(node.func) not in _STRUCTURE_CALLS
         if isinstance(node, ast.Name | ast.Attribute):
             return self._variable_varies(node)
         return any(map(self.varies, ast.iter_child_nodes(node)))
 
+    def _may_be_replaced(self, node: ast.expr) -> bool:
+        """Returns whether an attribute of `self`, such as a teacher, is set after the start."""
+        is_own = isinstance(node, ast.Attribute) and name_of(node.value) == "self"
+        return is_own and self.is_reassigned(name_of(node))
+
+    def _is_counter(self, node: ast.expr) -> bool:
+        return type(value_of(node, self._values)) is int and self.varies(node)
+
     def _variable_varies(self, node: ast.Name | ast.Attribute) -> bool:
+        if isinstance(node, ast.Attribute) and node.attr in self._attributes_set_in_loops:
+            return True
         if isinstance(node, ast.Name) and node.id in self._assumed:
             return self._assumed[node.id]
         if any(name_of(each) in (*_SETTINGS, "shape", "ndim") for each in ast.walk(node)):

@@ -557,21 +557,23 @@ def _only_shows(statement: ast.stmt) -> bool:
 
 def _is_only_shown(holder: str, file: str) -> bool:
     """Returns whether a file computes nothing from a list, and only prints it or makes a record."""
-    for node in ast.walk(tree_of(file)):
-        children = (each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr))
-        reads = [each for each in children if isinstance(getattr(each, "ctx", None), ast.Load)]
-        if any(name_of(each) == holder.rpartition(".")[2] for each in reads) and not _shows(node):
-            return False
-    return True
-
-
-def _shows(node: ast.AST) -> bool:
-    """Returns whether a node only fills or shows a list among its children, or names it a field."""
-    if isinstance(node, ast.Attribute):
-        return node.attr in ("append", "extend", "clear")
-    if isinstance(node, ast.Call):
-        return bool(SHOWS.search(name_of(node.func))) or name_of(node.func) in _SAVES
-    return isinstance(node, ast.keyword | ast.Dict | ast.FormattedValue)
+    nodes = [*ast.walk(tree_of(file))]
+    functions = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    shown: list[ast.AST | None] = []
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and node.attr in ("append", "extend", "clear"):
+            shown.append(node.value)
+        elif isinstance(node, ast.Dict | ast.FormattedValue):
+            shown += ast.iter_child_nodes(node)
+        elif isinstance(node, ast.Call):
+            name = name_of(node.func)
+            if SHOWS.search(name) or name in _SAVES:
+                shown += _operands(node)
+            elif name in functions:  # As in `note(step=step, ids=ids)`.
+                shown += (keyword.value for keyword in node.keywords)
+    name = holder.partition("[")[0].rpartition(".")[2]
+    reads = (node for node in nodes if isinstance(getattr(node, "ctx", None), ast.Load))
+    return all(node in shown for node in reads if name_of(node) == name)
 
 
 def _assigned_to(names: Container[str], nodes: Iterable[ast.AST]) -> set[ast.AST]:

@@ -7,7 +7,7 @@ pass. The values of their variables tell losses from samples and from settings.
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from numbers import Number
@@ -21,12 +21,20 @@ from thinwire.base.private_apis.python import names_of
 from thinwire.base.returns import ReturnWatch
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.at_model.conditions import Branch, Conditions
+from thinwire.script.join_mode.split.at_model.loop import SIZES
 from thinwire.script.join_mode.split.script_frames import (
     FIXED_LOSSES,
     frames_outside,
     is_of_library,
 )
-from thinwire.script.join_mode.split.source import function_of, name_of, own_nodes, value_of
+from thinwire.script.join_mode.split.source import (
+    Definition,
+    function_of,
+    name_of,
+    own_nodes,
+    stored_names,
+    value_of,
+)
 
 MAX_ITEMS = 64
 """The number of a container's items among which a loss is searched."""
@@ -67,7 +75,10 @@ class OptionalTerms:
             return False
         tensors = [item for item in _items_of(result) if isinstance(item, Tensor)]
         with unwatched():
-            if any(tensor.requires_grad and _is_loss(tensor) for tensor in tensors):
+            has_loss = any(tensor.requires_grad and _is_loss(tensor) for tensor in tensors)
+            # A term that is still switched off may be a plain zero.
+            is_constant = isinstance(result, float | int) or _is_loss(result)
+            if has_loss or (is_constant and _has_outputs(frame)):
                 self._read_first([*frames_outside(FIXED_LOSSES, frame)], returns_loss=True)
         return bool(tensors) or is_of_user(frame.f_code.co_filename)
 
@@ -110,14 +121,21 @@ class _Function:
         if not (targets or loss_functions):
             return 0
         conditions = self._conditions()
-        lines = [
-            value.lineno
-            for branch in self._nodes
-            if isinstance(branch, Branch)
-            for value in conditions.optional_values(branch)
-            if value in loss_functions
-            or (value in targets and self._reads_tensors(value, _variable_of(targets[value])))
-        ]
+        results = self._results() if returns_loss else []
+        # The loss whose pass is beginning may be skipped, or scaled in another way.
+        running = [] if returns_loss else self._running_calls()
+        checked = {name_of(node) for call in running for node in ast.walk(call)}
+
+        def changes_loss(value: ast.expr) -> bool:
+            if value not in targets:
+                return value in loss_functions
+            target = targets[value]
+            known = checked if target is _LOSS else {_variable_of(target)}
+            return value in (*loss_functions, *results) or self._reads_tensors(value, known)
+
+        branches = (node for node in self._nodes if isinstance(node, Branch))
+        values = (value for branch in branches for value in conditions.optional_values(branch))
+        lines = [value.lineno for value in values if changes_loss(value)]
         called = (node.func for node in targets if isinstance(node, ast.Call))
         for function in (each for each in called if isinstance(each, ast.Attribute)):
             is_stateless = _is_stateless_callable(value_of(function, self._values))
@@ -125,9 +143,11 @@ class _Function:
                 lines.append(function.lineno)
         return min(lines, default=0)
 
+    def _results(self) -> list[ast.expr]:
+        return [node.value for node in self._nodes if isinstance(node, ast.Return) and node.value]
+
     def _flows_to_loss(self, returns_loss: bool) -> list[_Flow]:
-        results = (node.value for node in self._nodes if isinstance(node, ast.Return))
-        flows = self._flows + [_Flow(_LOSS, each) for each in results if each and returns_loss]
+        flows = self._flows + [_Flow(_LOSS, each) for each in self._results() if returns_loss]
         variables = {_LOSS.id}
         while True:
             found = [flow for flow in flows if _variable_of(flow.target) in variables]
@@ -144,60 +164,72 @@ class _Function:
         items = _items_of(value)
         return not items or any(map(_is_loss, items))
 
-    def _reads_tensors(self, node: ast.AST, target: str) -> bool:
-        """Returns whether an expression may need any tensor besides the variable that it sets."""
+    def _reads_tensors(self, node: ast.AST, known: Collection[str]) -> bool:
+        """Returns whether an expression may need any tensor besides some known variables."""
+        if name_of(node.func if isinstance(node, ast.Call) else node) in SIZES:
+            return False
         if isinstance(node, ast.Name | ast.Attribute):
             value = value_of(node, self._values, _UNSET)
-            if isinstance(value, Number) or name_of(node) == target:
+            if isinstance(value, Number) or name_of(node) in known:
                 return False
             if any(isinstance(item, Tensor | nn.Module) for item in _items_of(value)):
                 return True
-        return any(self._reads_tensors(child, target) for child in ast.iter_child_nodes(node))
+        return any(self._reads_tensors(child, known) for child in ast.iter_child_nodes(node))
 
     # What changes from step to step.
 
     def _conditions(self) -> Conditions:
         conditions = Conditions(self._tree, self._code.co_filename, self._values)
-        stored = [_variable_of(flow.target) for flow in self._flows]
-        count = self._code.co_argcount + self._code.co_kwonlyargcount
-        numbers = [
-            name
-            for name in self._code.co_varnames[:count]
-            if isinstance(self._values.get(name), Number) and name not in stored
-        ]
-        if numbers:
-            conditions.assume(dict.fromkeys(numbers, self._gets_varying_number()))
-        for target, value in self._flows:
-            if isinstance(target, ast.Name) and isinstance(self._values.get(target.id), bool):
-                varies = stored.count(target.id) > 1 or conditions.varies(value)
-                conditions.assume({target.id: varies})
+        arguments = self._code.co_varnames[: self._code.co_argcount + self._code.co_kwonlyargcount]
+        numbers = {n for n in self._code.co_varnames if isinstance(self._values.get(n), Number)}
+        varying = {*self._varying_arguments(arguments)} if numbers & {*arguments} else set()
+        conditions.assume({name: name in varying for name in numbers})
+        # A number varies if it is computed from one that does, or is set only in some steps. In a
+        # loop, that one may be set further down.
+        for target, causes in 2 * [*_causes_of_variables(self._tree)]:
+            if target in numbers and any(c is None or conditions.varies(c) for c in causes):
+                conditions.assume({target: True})
         return conditions
 
-    def _gets_varying_number(self) -> bool:
-        """Returns whether the caller passes a count or a flag that may change."""
-        # A trainer passes its batch's index.
-        if len(self._frames) < 2 or self._is_called_by_trainer():
-            return True
-        return _Function(self._frames[1:])._passes_varying_number()
+    def _varying_arguments(self, names: Sequence[str]) -> Collection[str]:
+        """Returns the arguments for which the caller may pass another number in another step."""
+        caller = next(frames_outside((), self._frames[0].f_back), None)
+        if caller not in self._frames:  # A trainer passes its batch's index, and fixed flags.
+            return [name for name in names if not isinstance(self._values.get(name), bool)]
+        is_method = names[0] in ("self", "cls")
+        return _Function(self._frames[1:])._varying_operands(names[is_method:])
 
-    def _is_called_by_trainer(self) -> bool:
-        return next(frames_outside((), self._frames[0].f_back), None) is not self._frames[1]
+    def _varying_operands(self, names: Sequence[str]) -> Collection[str]:
+        """Returns which of the running call's arguments, named by its callee, may change."""
+        conditions = self._conditions()
+        varying = set()
+        for call in self._running_calls():
+            is_partial = isinstance(value_of(call.func, self._values), partial)
+            if is_partial or any(map(_is_unpacked, (*call.args, *call.keywords))):
+                return names
+            keywords = ((str(each.arg), each.value) for each in call.keywords)
+            for name, operand in (*zip(names, call.args, strict=False), *keywords):
+                variables = (
+                    n for n in ast.walk(operand) if isinstance(n, ast.Name | ast.Attribute)
+                )
+                if any(self._may_be_number(each) and conditions.varies(each) for each in variables):
+                    varying.add(name)
+        return varying
 
-    def _passes_varying_number(self) -> bool:
+    def _running_calls(self) -> list[ast.Call]:
         line = self._frames[0].f_lineno
         calls = (node for node in self._nodes if isinstance(node, ast.Call))
-        running = (call for call in calls if call.lineno <= line <= (call.end_lineno or 0))
-        operands = [each for call in running for each in (*call.args, *call.keywords)]
-        if any(map(_is_unpacked, operands)):
-            return True
-        conditions = self._conditions()
-        nodes = (node for operand in operands for node in ast.walk(operand))
-        variables = (node for node in nodes if isinstance(node, ast.Name | ast.Attribute))
-        return any(self._may_be_number(each) and conditions.varies(each) for each in variables)
+        return [call for call in calls if call.lineno <= line <= (call.end_lineno or 0)]
 
     def _may_be_number(self, node: ast.Name | ast.Attribute) -> bool:
         value = value_of(node, self._values, _UNSET)
         return isinstance(value, Number) or (value is _UNSET and isinstance(node, ast.Attribute))
+
+
+def _has_outputs(frame: FrameType) -> bool:
+    """Returns whether a function has been given anything that a model has computed."""
+    values = frame.f_locals.values()
+    return any(isinstance(value, Tensor) and value.grad_fn is not None for value in values)
 
 
 def _flows_of(node: ast.AST) -> Iterator[_Flow]:
@@ -212,6 +244,23 @@ def _flows_of(node: ast.AST) -> Iterator[_Flow]:
             yield _Flow(_LOSS, call)
         elif isinstance(call.func, ast.Attribute) and call.func.attr in _ADDING_METHODS:
             yield _Flow(call.func.value, call)
+
+
+def _causes_of_variables(
+    node: ast.AST, tests: Sequence[ast.expr] = ()
+) -> Iterator[tuple[str, Sequence[ast.expr | None]]]:
+    """Yields each variable that is set, with the value and the tests that decide it.
+
+    None stands for a counter.
+    """
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.For | ast.AugAssign | ast.NamedExpr):
+            yield from ((name, [None]) for name in stored_names(child.target))
+        elif isinstance(child, ast.Assign | ast.AnnAssign):
+            yield from ((name, [child.value, *tests]) for name in stored_names(child))
+        if not isinstance(child, Definition | ast.ClassDef):
+            test = [child.test] if isinstance(child, ast.If) else []
+            yield from _causes_of_variables(child, [*tests, *test])
 
 
 def _is_unpacked(operand: ast.AST) -> bool:
