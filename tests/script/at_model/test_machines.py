@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.test_run_join import kill_group, line_with
+from tests.helpers import forked
 from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
 
 pytestmark = pytest.mark.network
@@ -196,3 +197,65 @@ def test_a_coupling_outside_the_loop_gives_the_model_of_one_machine(run, style):
     assert warnings_in(logs) == set(), logs
     assert ("split the 16 samples" if style == "plain" else "16 rows of each call") in logs[0], logs
     assert run.distance(0, 1) < 0.002
+
+
+LIGHTNING = """
+import sys
+import lightning as L
+import torch
+from torch import nn
+
+class Centered(nn.Module):
+    def forward(self, x):
+        return x - x.mean(0) if style == "centered" else x
+
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(8, 8), Centered(), nn.Tanh(), nn.Linear(8, 3))
+        self.hits = 0
+
+    def training_step(self, batch, index):
+        out = self.net(batch[0])
+        loss = nn.functional.cross_entropy(out, batch[1])
+        self.log("loss", loss)
+        # LINE
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+style = sys.argv[1]
+torch.manual_seed(0)
+samples = [*zip(torch.randn(16 * int(sys.argv[3]), 8), torch.arange(16 * int(sys.argv[3])) % 3)]
+model = Module()
+first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+trainer = L.Trainer(max_epochs=1, accelerator="cpu", logger=False, enable_checkpointing=False)
+trainer.fit(model, torch.utils.data.DataLoader(samples, 16))
+torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+"""
+LINES = {
+    "hits": "self.hits += (out.argmax(1) == batch[1]).sum()",
+    "pairs": "loss = loss + (out @ out.T).logsumexp(1).mean()",
+}
+
+
+OUTCOMES = {
+    "plain": "split the 16 samples",
+    "hits": "16 rows of each call",
+    "pairs": "16 rows of each call",
+    "centered": "[whole-steps]",
+}
+
+
+@pytest.mark.in_ci("hits")
+@pytest.mark.parametrize("style", OUTCOMES)
+def test_a_first_step_inside_a_closure_is_checked(run, style):  # noqa: F811
+    pytest.importorskip("lightning")
+    Path("train.py").write_text(LIGHTNING.replace("# LINE", LINES.get(style, "")))
+    python = forked.script(True)
+    run.command = lambda name: [*python, "train.py", style, name, "40"]
+    options = "--speed 1 --min-bits 16"
+    _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert OUTCOMES[style] in logs[0], logs
+    assert run.distance(0) < 0.002

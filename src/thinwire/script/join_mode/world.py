@@ -462,7 +462,9 @@ class JoinedWorld(World):
         # One rank alone may step a later optimizer, such as that of a linear probe.
         has_all_ranks = is_first and splitter.policy.can_split_at_model
         rank, size = own_ranks() if has_all_ranks else (0, 1)
-        splitter.choice.first_step_ends(lambda text: first_text_of_ranks(text, rank, size))
+        of_any_rank = partial(first_text_of_ranks, rank=rank, size=size)
+        has_gradient = self.follower.passes > registry.new.get(optimizer, -1)
+        splitter.settle_after_first_gradient(of_any_rank, has_gradient)
         if not (self.follower.plain or self.follower.rounds) and self._is_other_model(optimizer):
             stepping.forget_times()
         stepping.attach(optimizer, number, models)

@@ -17,7 +17,7 @@ from thinwire.script.loops import LIBRARY_PACKAGES
 TRAINERS = ("lightning", "pytorch_lightning", "transformers", "deepspeed")
 OWN_TRAINERS = (*TRAINERS, "keras", "trl", "ultralytics")
 """Packages whose loops divide each metric by the number of samples that they have received."""
-FIXED_LOSSES = (*OWN_TRAINERS, "peft")
+FIXED_LOSSES = (*OWN_TRAINERS, "peft", "lightning_fabric", "lightning_utilities")
 """Packages that choose the terms of a loss by fixed settings, such as `num_labels`."""
 
 

@@ -10,7 +10,9 @@ calls for one step come in this order:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from threading import current_thread, main_thread
 from typing import Any
 
@@ -131,6 +133,7 @@ class StepSplitter:
         self.step_sampler = step_sampler
         self._activity = activity
         self._listener = PartListener()
+        self._settle_after_pass: Callable[[], None] | None = None
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
 
     def report_to(self, listener: PartListener) -> None:
@@ -271,6 +274,9 @@ class StepSplitter:
             share_losses(self.step.losses, self.other_parts, weight, self.counted_fraction)
         if self.loss_checks.passes_left and (finding := self.loss_checks.pass_ends()):
             self.choice.avoid_loader(*finding)
+        if (settle := self._settle_after_pass) is not None:
+            self._settle_after_pass = None
+            settle()
         if self._activity.has_new_optimizer or not self.training.first_gradient_at:
             # On a GPU, the pass has only been queued. Its time decides whether a machine may join.
             self.training.first_gradient_at = time_after_kernels(self.training.device)
@@ -282,6 +288,18 @@ class StepSplitter:
         return (fit.decision if fit else "") or self.training.graphs.decision
 
     # Steps.
+
+    def settle_after_first_gradient(
+        self, of_any_rank: Callable[[str], str], has_gradient: bool
+    ) -> None:
+        """Calls `SplitChoice.first_step_ends` when an optimizer's first step has been seen.
+
+        A step with a closure, as in Lightning, begins before its forward pass.
+        """
+        if has_gradient or not self.policy.can_split_at_model:
+            self.choice.first_step_ends(of_any_rank)
+        else:
+            self._settle_after_pass = partial(self.choice.first_step_ends, of_any_rank)
 
     @property
     def first_step_seconds(self) -> float:
