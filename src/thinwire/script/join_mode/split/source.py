@@ -48,12 +48,17 @@ def _parsed(source: str) -> ast.Module | None:
 @lru_cache(32)
 def changing_names(tree: ast.Module) -> set[str]:
     """Returns the variables that a file sets in a loop or a function, and its arguments."""
-    scopes = [
-        node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While | ast.FunctionDef)
-    ]
-    nodes = [node for scope in scopes for node in ast.walk(scope)]
-    stored = {name for scope in scopes for name in stored_names(scope)}
+    nodes = [node for scope in _outermost_scopes(tree) for node in ast.walk(scope)]
+    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
     return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
+
+
+def _outermost_scopes(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.For | ast.While | ast.FunctionDef):
+            yield node
+        else:
+            yield from _outermost_scopes(node)
 
 
 @lru_cache(32)

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary, ref
 from torch import Tensor
 from torch.optim import Optimizer
 
+from thinwire.base.private_apis.operations import unwatched
 from thinwire.base.private_apis.torch import untransformed
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
@@ -84,8 +85,9 @@ class GradientWatch:
 
     def backward_ended(self) -> None:
         """Runs after each backward pass that precedes some optimizer's first step."""
-        for optimizer in self._registry.new if self.may_average else ():
-            self._first_steps.setdefault(optimizer, FirstStep()).pass_ends(optimizer)
+        with unwatched():  # The check of the loss would record, and copy, what this reads.
+            for optimizer in self._registry.new if self.may_average else ():
+                self._first_steps.setdefault(optimizer, FirstStep()).pass_ends(optimizer)
 
     def scaler_scales(self, scaler: Any) -> None:
         """Records the scaler that scales the next gradients."""
