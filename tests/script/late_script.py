@@ -23,7 +23,8 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.002)
 # No score counts as better than the first, so both depend on all evaluations so far.
 plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "min", 0.7, 2, 0.9)
 PATIENCE = 24
-found = {"loaded": 0, "evaluations": 0, "steps": [], "epochs": {}}
+steps = []
+found = {"loaded": 0, "evaluations": 0, "passes": 0, "steps": steps, "epochs": {}}
 
 
 class Rows(torch.utils.data.Dataset):
@@ -32,7 +33,7 @@ class Rows(torch.utils.data.Dataset):
 
     def __getitem__(self, row):
         Path(f"{name}.loads").touch()
-        found["loaded"] += not found["steps"][2:]
+        found["loaded"] += found["passes"] <= 2
         return {"input": row}
 
 
@@ -42,7 +43,8 @@ def wait_for(file):
 
 
 def loss_of(rows, step):
-    found["steps"].append([step, rows.tolist()])
+    steps.append([step, rows.tolist()])
+    found["passes"] += 1
     if step == 45 and name == "machine-0":
         Path("is-due").touch()
         wait_for("machine-1.loads")

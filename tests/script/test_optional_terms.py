@@ -21,9 +21,9 @@ class Criterion(nn.Module):
     def __init__(self):
         super().__init__()
         self.epoch = 0
-        self.weight = 0.5
+        self.pair_weight = 0.5
         self.is_on = False
-        self.inner = nn.CrossEntropyLoss()
+        self.main_loss = nn.CrossEntropyLoss()
         self.other = nn.CrossEntropyLoss()
 
     def next_epoch(self):
@@ -31,7 +31,7 @@ class Criterion(nn.Module):
         self.other = nn.MultiMarginLoss()
 
     def forward(self, out, y, has_pairs=False, alpha=0.25):
-        total = self.inner(out, y)
+        total = self.main_loss(out, y)
         {}
         return total
 
@@ -117,8 +117,8 @@ def test_a_term_that_a_package_adds_later_is_found(reason_for, line, arguments):
     ("line", "arguments"),
     [
         ("pass", ""),
-        ("if self.weight > 1: total = total + pairs(out)", ""),
-        ("if self.epoch > 3: total = total * self.weight", ""),
+        ("if self.pair_weight > 1: total = total + pairs(out)", ""),
+        ("if self.epoch > 3: total = total * self.pair_weight", ""),
         ("scale = self.epoch / 3 if self.epoch < 3 else 1; total = (1 + scale) * total", ""),
         ("if self.epoch > 3: hits = (out.argmax(1) == y).sum()", ""),
         (FLAGGED, ""),

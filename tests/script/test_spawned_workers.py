@@ -47,8 +47,7 @@ if __name__ == "__main__":
             model(x).square().mean().backward()
             optimizer.step()
             seen.extend(x.tolist() * epoch)
-    seen = [ROWS.tolist().index(row) for row in seen]
-    torch.save({"model": model.state_dict(), "seen": seen}, out)
+    torch.save({"model": model.state_dict(), "seen": seen, "rows": ROWS.tolist()}, out)
 """
 
 
@@ -72,6 +71,8 @@ def test_machines_divide_the_data_and_no_worker_follows_the_script(
         assert script.split()[::2] == ["__main__", "True"]
         assert set(workers) == {"__mp_main__ 12 False"}
     saved = [torch.load(f"{machine}.pt") for machine in (0, 1)]
+    for each in saved:
+        each["seen"] = [each["rows"].index(row) for row in each["seen"]]
     assert flat(saved[0]["model"]).equal(flat(saved[1]["model"]))
     assert [len(each["seen"]) for each in saved] == [24, 24]
     assert sorted(saved[0]["seen"] + saved[1]["seen"]) == list(range(48))

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import atexit
 import inspect
-import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import get_ident
 from types import CodeType, FrameType
 from typing import Any
+
+from thinwire.base.platforms import native
 
 TOOL_ID = 4
 """Python reserves the IDs 0, 1, 2 and 5 for debuggers, coverage, profilers and optimizers."""
@@ -36,8 +38,8 @@ class ReturnWatch:
         self._thread = get_ident()
         if sys.monitoring.get_tool(TOOL_ID) is None:
             sys.monitoring.use_tool_id(TOOL_ID, "thinwire")
-            if hasattr(os, "register_at_fork"):  # A loader's worker would never stop it.
-                os.register_at_fork(after_in_child=_stop_events)
+            native.after_fork(_stop_events)  # A loader's worker would never stop it.
+            atexit.register(_stop_events)  # No observer may run while Python takes modules apart.
         sys.monitoring.register_callback(TOOL_ID, sys.monitoring.events.PY_RETURN, self._report)
         sys.monitoring.set_events(TOOL_ID, sys.monitoring.events.PY_RETURN)
 

@@ -218,7 +218,7 @@ class Model(nn.Module):
     def __init__(self):
         super().__init__()
         self.steps = 0
-        self.weight = 0.1
+        self.penalty_weight = 0.1
 
     def forward(self, x, y, is_regular=True, return_dict=None):
         loss = criterion(x, y)
@@ -234,7 +234,7 @@ class Model(nn.Module):
     ("line", "is_optional"),
     [
         ("if not return_dict: return (loss,)", False),
-        ("if self.weight > 0: loss += self.weight * penalty(x)", False),
+        ("if self.penalty_weight > 0: loss += self.penalty_weight * penalty(x)", False),
         ("if is_regular and y is not None: loss = loss + penalty(x)", False),
         ("if self.steps > 100: loss += penalty(x)", True),
         ("if (y > 3).any(): loss = loss + penalty(x[y > 3])", True),

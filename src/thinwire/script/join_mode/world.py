@@ -463,7 +463,8 @@ class JoinedWorld(World):
         has_all_ranks = is_first and splitter.policy.can_split_at_model
         rank, size = own_ranks() if has_all_ranks else (0, 1)
         of_any_rank = partial(first_text_of_ranks, rank=rank, size=size)
-        has_gradient = self.follower.passes > registry.new.get(optimizer, -1)
+        has_gradient = any(p.grad is not None for p in params_of(optimizer))
+        has_gradient |= self.follower.passes > registry.new.get(optimizer, -1)
         splitter.settle_after_first_gradient(of_any_rank, has_gradient)
         if not (self.follower.plain or self.follower.rounds) and self._is_other_model(optimizer):
             stepping.forget_times()

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import ast
 import inspect
-import random
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
@@ -24,12 +22,11 @@ from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
 from thinwire.script.join_mode.split.source import CONSTRUCTORS, function_of, name_of, names_seen_by
 from thinwire.script.join_mode.watch.content import digest_of, tensors_of
-from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
+from thinwire.script.join_mode.watch.generators import GENERATOR_TYPES, HOST_RNGS, IsolatedRNGState
 
 SAMPLES = 4
 SEEDS = 8
 """So many samples are collated with so many seeds, since Mixup may apply by chance."""
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _ADDING_METHODS = ("append", "extend", "update", "add")
 Collate = Callable[[list[Any]], Any]
 
@@ -139,7 +136,7 @@ def _has_state(collate: Collate) -> bool:
         local_names = {*code.co_varnames, *code.co_cellvars} - {"self"}
         if any(_keeps(node, local_names) for node in ast.walk(function_of(code) or ast.Pass())):
             return True
-    return any(isinstance(value, GENERATORS) for value in values)
+    return any(isinstance(value, GENERATOR_TYPES) for value in values)
 
 
 def _keeps(node: ast.AST, local_names: set[str]) -> bool:

@@ -29,7 +29,15 @@ OPTIONS = ("args", "opt", "cfg")
 """The usual names of a script's parsed command line."""
 _SETTINGS = (*OPTIONS, "config", "hparams")
 _STRUCTURE_TESTS = (ast.Is, ast.IsNot, ast.In, ast.NotIn)
-_STRUCTURE_CALLS = ("isinstance", "hasattr", "is_tensor", "is_available", "dim", "len")
+_STRUCTURE_CALLS = (
+    "isinstance",
+    "hasattr",
+    "is_tensor",
+    "is_available",
+    "dim",
+    "len",
+    "startswith",
+)
 
 
 class Conditions:

@@ -381,7 +381,8 @@ class _Reader:
         holder = ast.unparse(call.func).rpartition(".")[0]
         if is_kept and self._is_totalled(holder):
             raise self._looks(node, "adds up something of the samples")
-        if is_kept and name in ("append", "extend") and not _is_only_shown(holder, self._file):
+        is_listed = is_kept and given > Taint.COUNT and name in ("append", "extend")
+        if is_listed and not _is_only_shown(holder, self._file):
             raise self._looks(node, "keeps something of the samples")
         is_followed = name in self._inner_functions or self._script_function(call.func) is not None
         # A closure for `optimizer.step` may hold the backward pass.

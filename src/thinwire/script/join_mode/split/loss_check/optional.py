@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from thinwire.base.private_apis.operations import unwatched
-from thinwire.base.private_apis.python import names_of
+from thinwire.base.private_apis.python import names_of, variables_of
 from thinwire.base.returns import ReturnWatch
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.at_model.conditions import Branch, Conditions
@@ -133,7 +133,7 @@ class _Function:
             known = checked if target is _LOSS else {_variable_of(target)}
             return value in (*loss_functions, *results) or self._reads_tensors(value, known)
 
-        branches = (node for node in self._nodes if isinstance(node, Branch))
+        branches = (node for node in self._repeated_nodes() if isinstance(node, Branch))
         values = (value for branch in branches for value in conditions.optional_values(branch))
         lines = [value.lineno for value in values if changes_loss(value)]
         called = (node.func for node in targets if isinstance(node, ast.Call))
@@ -142,6 +142,13 @@ class _Function:
             if is_stateless and conditions.is_reassigned(function.attr):
                 lines.append(function.lineno)
         return min(lines, default=0)
+
+    def _repeated_nodes(self) -> list[ast.AST]:
+        """Returns the nodes that may run in several steps. A script's top level runs only once."""
+        if not isinstance(self._tree, ast.Module):
+            return self._nodes
+        loops = (node for node in self._nodes if isinstance(node, ast.For | ast.While))
+        return [node for loop in loops for node in own_nodes(loop)]
 
     def _results(self) -> list[ast.expr]:
         return [node.value for node in self._nodes if isinstance(node, ast.Return) and node.value]
@@ -228,7 +235,7 @@ class _Function:
 
 def _has_outputs(frame: FrameType) -> bool:
     """Returns whether a function has been given anything that a model has computed."""
-    values = frame.f_locals.values()
+    values = variables_of(frame)
     return any(isinstance(value, Tensor) and value.grad_fn is not None for value in values)
 
 
