@@ -40,7 +40,8 @@ every step, with no link to wait for. PowerSGD is torch's hook, with rank 8 and 
   in 240 steps.
 - A `Trainer` fine-tunes all 22.7M parameters of all-MiniLM-L6-v2, in 100 steps of 32 samples.
   Banking77 is by Casanueva and others. DDP would need over ten minutes at 100 Mbit/s, and is
-  left out."""
+  left out. One machine's time at 1 Gbit/s is from a single slow run, so the speedups at that rate
+  are too high: compare their seconds with the median at 100 Mbit/s."""
 SCALED = f"""\
 A small regression imitates each job. It has the job's number of tensors, and its layers sleep for
 as long as one consumer GPU would roughly compute. Its link carries as many bits per parameter and
