@@ -44,6 +44,7 @@ class SweepCut:
         self._choice = data.splitter.choice
         self._role = role
         self._loading = loading
+        self._has_asked_for_collate_check = False
         self._guess = guess
         self._first = first
         self._knows_places = knows_places
@@ -83,8 +84,12 @@ class SweepCut:
 
     def is_collate_check_due(self) -> bool:
         """Returns True once, if a stream's samples are cut and its collate function is unknown."""
-        is_cut = self.cut is not None and self.cutter is not None and self._choice.applies(self.cut)
-        return is_cut and self._choice.collate_checks.is_due(self._loading)
+        if self._has_asked_for_collate_check or self.cut is None or self.cutter is None:
+            return False
+        if not self._choice.applies(self.cut):
+            return False
+        self._has_asked_for_collate_check = True
+        return self._choice.collate_checks.is_due(self._loading)
 
     def _may_cut_at_once(self) -> bool:
         """Returns whether to cut batches before training is seen. Not cutting costs only time."""

@@ -20,7 +20,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from thinwire.base.log import detail
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
-from thinwire.script.join_mode.split.source import CONSTRUCTORS, function_of, name_of, names_seen_by
+from thinwire.script.join_mode.split.source import (
+    CONSTRUCTORS,
+    function_of,
+    name_of,
+    names_seen_by,
+    root_variable,
+)
 from thinwire.script.join_mode.watch.content import digest_of, tensors_of
 from thinwire.script.join_mode.watch.generators import GENERATOR_TYPES, HOST_RNGS, IsolatedRNGState
 
@@ -58,19 +64,19 @@ class CollateChecks:
         A stream cannot be read twice, so it must call `why_mixes` itself if `is_due` says so.
         """
         collate = loader.collate_fn
-        key = _key_of(collate)
+        key = _cache_key(collate)
         if key not in self._reasons:
             if _is_known(collate):
                 self._reasons[key] = ""
             elif _has_state(collate):
-                self._reasons[key] = f"{_name_of(collate)} keeps something between batches"
+                self._reasons[key] = f"{_description(collate)} keeps something between batches"
             elif not isinstance(loader.dataset, IterableDataset):
                 self._reasons[key] = _check_in_loader(loader)
         return self._reasons.get(key, "")
 
     def is_due(self, stream: Loading) -> bool:
         """Returns True once for a stream whose `collate_fn` is still to be checked."""
-        key = _key_of(stream.collate_fn)
+        key = _cache_key(stream.collate_fn)
         if self.why_looks(stream) or key in self._reasons:
             return False
         self._reasons[key] = ""
@@ -94,12 +100,12 @@ def _function_in(collate: Collate) -> Any:
     return inspect.unwrap(getattr(inner, "__func__", inner))
 
 
-def _key_of(collate: Collate) -> object:
+def _cache_key(collate: Collate) -> object:
     function = _function_in(collate)
     return getattr(function, "__code__", type(function))
 
 
-def _name_of(collate: Collate) -> str:
+def _description(collate: Collate) -> str:
     code = getattr(_function_in(collate), "__code__", None)
     place = "" if code is None else f" in line {code.co_firstlineno} of {code.co_filename}"
     return f"the collate function{place}"
@@ -158,9 +164,8 @@ def _keeps(node: ast.AST, local_names: set[str]) -> bool:
 
 
 def _is_outside(target: ast.expr, local_names: set[str]) -> bool:
-    while isinstance(target, ast.Attribute | ast.Subscript):
-        target = target.value
-    return isinstance(target, ast.Name) and target.id not in local_names
+    name = root_variable(target)
+    return bool(name) and name not in local_names
 
 
 def _check_in_loader(loader: Loading) -> str:
@@ -186,7 +191,7 @@ def _check_in_loader(loader: Loading) -> str:
 
 
 def why_mixes(collate: Collate, samples: list[Any]) -> str:
-    """Says that a function makes these samples depend on each other; "" if it does not."""
+    """Returns a reason if a collate function mixes these samples; otherwise ""."""
     samples = samples[:SAMPLES]
     for seed in range(SEEDS if len(samples) > 2 else 0):
         samples = [*samples[1:], samples[0]]
@@ -199,7 +204,7 @@ def why_mixes(collate: Collate, samples: list[Any]) -> str:
         for before, after in zip(first, second, strict=False):
             # Other padding changes every row. A collator may also sort its rows.
             if before.shape == after.shape and len({*_rows(after)} - {*_rows(before)}) > 1:
-                return f"{_name_of(collate)} makes the samples of a batch depend on each other"
+                return f"{_description(collate)} makes the samples of a batch depend on each other"
     return ""
 
 

@@ -109,6 +109,13 @@ def name_of(node: ast.AST) -> str:
     return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
+def root_variable(node: ast.expr) -> str:
+    """Returns `a` for an expression such as `a.b[0]`; "" if it begins with no variable."""
+    while isinstance(node, ast.Subscript | ast.Attribute | ast.Starred):
+        node = node.value
+    return name_of(node)
+
+
 def value_of(node: ast.expr, values: Mapping[str, Any], default: Any = None) -> Any:
     """Returns the value of a variable or an attribute, without running a property."""
     if isinstance(node, ast.Name):

@@ -560,21 +560,21 @@ def _is_only_shown(holder: str, file: str) -> bool:
     """Returns whether a file computes nothing from a list, and only prints it or makes a record."""
     nodes = [*ast.walk(tree_of(file))]
     functions = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
-    shown: list[ast.AST | None] = []
+    harmless_reads: list[ast.AST | None] = []
     for node in nodes:
         if isinstance(node, ast.Attribute) and node.attr in ("append", "extend", "clear"):
-            shown.append(node.value)
+            harmless_reads.append(node.value)
         elif isinstance(node, ast.Dict | ast.FormattedValue):
-            shown += ast.iter_child_nodes(node)
+            harmless_reads += ast.iter_child_nodes(node)
         elif isinstance(node, ast.Call):
             name = name_of(node.func)
             if SHOWS.search(name) or name in _SAVES:
-                shown += _operands(node)
+                harmless_reads += _operands(node)
             elif name in functions:  # As in `note(step=step, ids=ids)`.
-                shown += (keyword.value for keyword in node.keywords)
+                harmless_reads += (keyword.value for keyword in node.keywords)
     name = holder.partition("[")[0].rpartition(".")[2]
     reads = (node for node in nodes if isinstance(getattr(node, "ctx", None), ast.Load))
-    return all(node in shown for node in reads if name_of(node) == name)
+    return all(node in harmless_reads for node in reads if name_of(node) == name)
 
 
 def _assigned_to(names: Container[str], nodes: Iterable[ast.AST]) -> set[ast.AST]:

@@ -32,6 +32,7 @@ from thinwire.script.join_mode.split.source import (
     function_of,
     name_of,
     own_nodes,
+    root_variable,
     stored_names,
     value_of,
 )
@@ -73,7 +74,7 @@ class OptionalTerms:
     def _function_returns(self, frame: FrameType, result: Any) -> bool:
         if is_of_library(frame, FIXED_LOSSES):
             return False
-        tensors = [item for item in _items_of(result) if isinstance(item, Tensor)]
+        tensors = [item for item in _first_items(result) if isinstance(item, Tensor)]
         with unwatched():
             has_loss = any(tensor.requires_grad and _is_loss(tensor) for tensor in tensors)
             # A term that is still switched off may be a plain zero.
@@ -106,7 +107,7 @@ class _Function:
         self._tree = function_of(self._code) or ast.Module([], [])
         self._values = names_of(frames[0])
         self._nodes = [*own_nodes(self._tree)]
-        self._flows = [flow for node in self._nodes for flow in _flows_of(node)]
+        self._flows = [flow for node in self._nodes for flow in _statement_flows(node)]
 
     def optional_line(self, returns_loss: bool) -> int:
         """Returns the first line that changes the loss only in some steps; 0 if there is none."""
@@ -130,8 +131,8 @@ class _Function:
             if value not in targets:
                 return value in loss_functions
             target = targets[value]
-            known = checked if target is _LOSS else {_variable_of(target)}
-            return value in (*loss_functions, *results) or self._reads_tensors(value, known)
+            ignored_names = checked if target is _LOSS else {root_variable(target)}
+            return value in (*loss_functions, *results) or self._reads_tensors(value, ignored_names)
 
         branches = (node for node in self._repeated_nodes() if isinstance(node, Branch))
         values = (value for branch in branches for value in conditions.optional_values(branch))
@@ -157,7 +158,7 @@ class _Function:
         flows = self._flows + [_Flow(_LOSS, each) for each in self._results() if returns_loss]
         variables = {_LOSS.id}
         while True:
-            found = [flow for flow in flows if _variable_of(flow.target) in variables]
+            found = [flow for flow in flows if root_variable(flow.target) in variables]
             names = {n.id for f in found for n in ast.walk(f.value) if isinstance(n, ast.Name)}
             new = {name for name in names - variables if self._may_hold_loss(name)}
             if not new:
@@ -168,20 +169,22 @@ class _Function:
         value = self._values.get(name, _UNSET)
         if value is None or value is _UNSET or isinstance(value, Number):
             return True
-        items = _items_of(value)
+        items = _first_items(value)
         return not items or any(map(_is_loss, items))
 
-    def _reads_tensors(self, node: ast.AST, known: Collection[str]) -> bool:
-        """Returns whether an expression may need any tensor besides some known variables."""
+    def _reads_tensors(self, node: ast.AST, ignored_names: Collection[str]) -> bool:
+        """Returns whether an expression may need any tensor besides some variables."""
         if name_of(node.func if isinstance(node, ast.Call) else node) in SIZES:
             return False
         if isinstance(node, ast.Name | ast.Attribute):
             value = value_of(node, self._values, _UNSET)
-            if isinstance(value, Number) or name_of(node) in known:
+            if isinstance(value, Number) or name_of(node) in ignored_names:
                 return False
-            if any(isinstance(item, Tensor | nn.Module) for item in _items_of(value)):
+            if any(isinstance(item, Tensor | nn.Module) for item in _first_items(value)):
                 return True
-        return any(self._reads_tensors(child, known) for child in ast.iter_child_nodes(node))
+        return any(
+            self._reads_tensors(child, ignored_names) for child in ast.iter_child_nodes(node)
+        )
 
     # What changes from step to step.
 
@@ -239,7 +242,7 @@ def _has_outputs(frame: FrameType) -> bool:
     return any(isinstance(value, Tensor) and value.grad_fn is not None for value in values)
 
 
-def _flows_of(node: ast.AST) -> Iterator[_Flow]:
+def _statement_flows(node: ast.AST) -> Iterator[_Flow]:
     if isinstance(node, ast.Assign):
         for target in node.targets:
             each_target = target.elts if isinstance(target, ast.Tuple) else [target]
@@ -274,14 +277,7 @@ def _is_unpacked(operand: ast.AST) -> bool:
     return operand.arg is None if isinstance(operand, ast.keyword) else type(operand) is ast.Starred
 
 
-def _variable_of(target: ast.expr) -> str:
-    """Returns the variable whose value, item or attribute a statement sets."""
-    while isinstance(target, ast.Subscript | ast.Attribute | ast.Starred):
-        target = target.value
-    return name_of(target)
-
-
-def _items_of(value: Any) -> list[Any]:
+def _first_items(value: Any) -> list[Any]:
     """Returns the first items of a container, or else the value itself."""
     items = value.values() if isinstance(value, dict) else value
     return [*islice(items, MAX_ITEMS)] if isinstance(value, dict | list | tuple) else [value]
