@@ -330,19 +330,6 @@ class Script(NamedTuple):
     checkpoint: str = "none"
 
     @property
-    def deals_micro_batches(self) -> bool:
-        counts = self.schedule == "batches" or self.extra == "cache"
-        return self.window > 1 and self.loop != "accumulating" and not counts
-
-    @property
-    def true_reasons(self) -> list[str]:
-        """What the log may give as a reason for another result than one machine's."""
-        reasons = []
-        if not self.deals_micro_batches:
-            reasons += ["have had different terms"] * (self.loss == "an optional term")
-        return reasons
-
-    @property
     def files(self) -> dict[str, str]:
         """The script, and each machine's folder with a module and a configuration file."""
         module, settings = {

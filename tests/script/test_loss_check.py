@@ -257,3 +257,16 @@ def test_a_loss_that_appears_once_is_awaited_only_for_a_while(checks):
         assert checks.tape.watch.is_on
         step(checks, LOSSES["mean"], model, *batch)
     assert not checks.tape.watch.is_on
+
+
+@pytest.mark.parametrize(("kind", "is_missed"), [(("Add", "Mean", "Sum"), True), (("Sum",), False)])
+def test_a_further_term_that_is_too_rare_for_a_check_is_reported(checks, kind, is_missed):
+    model, batch = made(1, 8)
+    step(checks, LOSSES["mean"], model, *batch)
+    checks.first_step_ends()
+    checks.pass_begins(model(batch[0]).sum(), kind)
+    assert checks.awaits_loss
+    assert not checks.is_missed(kind)
+    for _ in range(1 + RECORDED_PASSES):
+        step(checks, LOSSES["mean"], model, *batch)
+    assert checks.is_missed(kind) == is_missed

@@ -56,13 +56,11 @@ def figures_in(printed: str) -> list[float]:
     return [float(each) for each in re.findall(r"figure (\S+)", printed)]
 
 
-def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_differ=True):  # noqa: F811
+def assert_one_training(script: Script, machines, monkeypatch, ranks=1):  # noqa: F811
     command = *forked.script(script.loop in LIBRARIES, ranks), "train.py"
     first, second = start_both(script, machines, monkeypatch, command)
     printed, log = first.communicate(timeout=200)
     log = " ".join(log.split())
-    if may_differ and any(reason in log for reason in script.true_reasons):
-        return
     said = script, log, second.communicate(timeout=200)[1]
     assert (first.returncode, second.returncode) == (0, 0), said
     plain = subprocess.run([*command, "alone"], check=True, capture_output=True, text=True)
@@ -136,7 +134,7 @@ def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, 
 )
 def test_other_ways_to_compute_gradients_are_split(gradients, loss, window, machines, monkeypatch):  # noqa: F811
     script = Script(loss=loss, window=window, extra="clip", gradients=gradients, change="a comment")
-    assert_one_training(script, machines, monkeypatch, may_differ=False)
+    assert_one_training(script, machines, monkeypatch)
 
 
 def distances_to_one_machine(command, *names) -> list[float]:
@@ -203,7 +201,7 @@ def test_a_run_that_is_interrupted_in_its_second_phase_continues(checkpoint, mac
 @pytest.mark.exhaustive
 def test_an_optional_term_is_exact_also_if_the_loss_is_tested_first(machines, monkeypatch):  # noqa: F811
     script = Script("plain", "in order", "an optional term", skip="NaN")
-    assert_one_training(script, machines, monkeypatch, may_differ=False)
+    assert_one_training(script, machines, monkeypatch)
 
 
 @pytest.mark.exhaustive

@@ -199,6 +199,101 @@ def test_a_coupling_outside_the_loop_gives_the_model_of_one_machine(run, style):
     assert run.distance(0, 1) < 0.002
 
 
+STAGES = """
+import sys
+import torch
+from torch import nn
+
+def classes(out, y):
+    return nn.functional.cross_entropy(out, y)
+
+def pairs(out, y):
+    return nn.functional.cross_entropy(out @ out.T, torch.arange(len(y)))
+
+def train(loss_of, optimizer):
+    for step, (x, y) in enumerate(loader):
+        loss_of(model(x), y).backward()
+        if step % window == window - 1:
+            optimizer.step()
+            optimizer.zero_grad()
+
+def train_twice_per_batch(optimizer, second):
+    for x, y in loader:
+        optimizer.zero_grad()
+        classes(model(x), y).backward()
+        optimizer.step()
+        second.zero_grad()
+        pairs(model(x), y).backward()
+        second.step()
+
+class Terms:
+    extra = ()
+
+    def __call__(self, out, y):
+        return sum((term(out, y) for term in self.extra), classes(out, y))
+
+def train_with_later_term(optimizer):
+    terms = Terms()
+    for step, (x, y) in enumerate(loader):
+        setattr(terms, "extra", [pairs] * (step // 12))
+        optimizer.zero_grad()
+        terms(model(x), y).backward()
+        optimizer.step()
+
+style = sys.argv[1]
+window = 3 if "window" in style else 1
+torch.manual_seed(0)
+samples = [*zip(torch.randn(16 * 24, 8), torch.arange(16 * 24) % 3)]
+if __name__ == "__main__":
+    model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+    first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    loader = torch.utils.data.DataLoader(samples, 16, num_workers=2 * ("worker" in style))
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    if "twice" in style:
+        optimizer = torch.optim.SGD(model[0].parameters(), 0.05)
+        train_twice_per_batch(optimizer, torch.optim.SGD(model[2].parameters(), 0.05))
+    elif "setattr" in style:
+        train_with_later_term(optimizer)
+    else:
+        for loss_of in (classes, pairs) if "optimizer" in style else [classes]:
+            if "optimizer" in style:
+                optimizer = torch.optim.SGD(model.parameters(), 0.05)
+            train(loss_of, optimizer)
+    if "loop" in style:
+        train(classes if "alike" in style else pairs, optimizer)
+    torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+"""
+
+
+@pytest.mark.in_ci("loop", "optimizer", "loop_alike_window_worker")
+@pytest.mark.parametrize(
+    "style",
+    ["loop", "loop_worker", "loop_alike_window_worker", "optimizer", "twice", "twice_worker"],
+)
+def test_a_later_stage_is_checked_before_its_parts_count(run, style):  # noqa: F811
+    Path("train.py").write_text(STAGES)
+    run.style = style
+    options = "--speed 1 --min-bits 16"
+    _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert warnings_in(logs) == set(), logs
+    assert ("16 rows of each call" in logs[0]) == ("alike" not in style), logs
+    assert run.distance(0, 1) < 0.002
+
+
+@pytest.mark.in_ci("")
+@pytest.mark.parametrize("option", ["", "--batch split"])
+def test_a_loss_that_nothing_foretells_stops_the_run_unless_accepted(run, option):  # noqa: F811
+    Path("train.py").write_text(STAGES)
+    run.style = "setattr"
+    started = [run.listen(f"--machines 2 --speed 1 {option}"), run.join(f"--speed 1 {option}")]
+    for machine in started:
+        log = " ".join(machine.communicate(timeout=120)[1].split())
+        assert (machine.returncode == 0) == bool(option), log
+        assert re.search(r"line \d+ of \S*train.py compares the samples", log), log
+        assert ("Compute every term from the first step on" in log) != bool(option), log
+    assert Path("machine-0.pt").exists() == bool(option)
+
+
 LIGHTNING = """
 import sys
 import lightning as L

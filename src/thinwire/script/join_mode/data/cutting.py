@@ -71,6 +71,8 @@ class SweepCut:
         self._choice.sweep_begins(role, cut, self._guess.stack, self._why_collate_looks)
         self.cutter = None
         if cut.unit == "sample":
+            if torch.is_grad_enabled():
+                self._data.splitter.loop_begins(self._guess.stack)
             self.cutter = BatchCutter(
                 self._data.splitter, cut, role, self._first, self._knows_places
             )

@@ -63,6 +63,9 @@ class BatchCutter:
         self.cut_batches = 0
         self._knows_places = knows_places
         self._trains = False
+        # The step in which a loss last awaited its check, and the whole batches that must follow.
+        self._step_of_check: int | None = None
+        self._whole_batches = 0
         # Parts that are being loaded, and loaded parts that Accelerate still holds back.
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
@@ -101,7 +104,8 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
         select, plan = self._step_sampler.assign(self._cut, slot)
-        if self._stays_whole(plan):
+        is_checked = self._is_whole_for_check()
+        if self._stays_whole(plan) or is_checked:
             is_copy = self._step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
@@ -109,6 +113,25 @@ class BatchCutter:
         self._choice.has_cut_batch |= len(positions) < samples
         self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
         return select, positions
+
+    def _is_whole_for_check(self) -> bool:
+        """Returns whether the next batch belongs to a step that is whole for a loss's check."""
+        choice = self._choice
+        if choice.is_in_whole_first_step:
+            return True
+        splitter = self._splitter
+        if choice.awaits_check or self._step_of_check == splitter.steps:
+            self._step_of_check = splitter.steps
+            return True
+        if self._step_of_check is not None:  # No step may have both whole and cut batches.
+            self._step_of_check = None
+            self._whole_batches = -self._in_flight % (splitter.batches_of_step * self._per_slot)
+        self._whole_batches -= 1
+        return self._whole_batches >= 0
+
+    @property
+    def _in_flight(self) -> int:
+        return len(self._loading) + len(self._arrived)
 
     def _stays_whole(self, plan: Plan) -> bool:
         """Returns whether the next batch stays uncut, so that its step can be compared or timed."""
@@ -124,8 +147,7 @@ class BatchCutter:
             or self._choice.needs_steady_rows
         ):
             whole_steps.end()
-        read_ahead = len(self._loading) + len(self._arrived)
-        return whole_steps.takes_whole(self._role, read_ahead, ranks=self._per_slot)
+        return whole_steps.takes_whole(self._role, self._in_flight, ranks=self._per_slot)
 
     def own_indices(self, index: int, batch: Any) -> Any:
         """Returns this machine's part of the indices that a batch sampler has yielded."""

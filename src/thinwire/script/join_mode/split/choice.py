@@ -6,7 +6,8 @@
     else one machine trains
 
 A loader's sweep asks `cut_for` what could be divided, and calls `sweep_begins`. The first step is
-whole: `check_loss` has its losses checked, and `first_step_ends` settles the choice.
+whole: `check_loss` has its losses checked, and `first_step_ends` settles the choice. Each later
+*stage*, which has another loop or another optimizer, begins in the same way.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.step_sampler import StepSampler
+from thinwire.errors import ThinwireError
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.collate import CollateChecks
@@ -30,11 +32,11 @@ from thinwire.script.join_mode.split.cuts import (
     for_one_machine,
 )
 from thinwire.script.join_mode.split.log import SplitLog
-from thinwire.script.join_mode.split.loss_check.checks import LossChecks
+from thinwire.script.join_mode.split.loss_check.checks import Kind, LossChecks
 from thinwire.script.join_mode.split.modules import Modules, inspect_modules
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
-from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.split.script_frames import script_line
 from thinwire.script.join_mode.split.ways import LoaderSplit, Split, WindowSplit
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
@@ -42,6 +44,12 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 MAX_CHECKED_LOSSES = 8
 """Limits how many kinds of loss are checked, since a script may build a new graph in every step."""
 NO_SPLIT = Split()
+OTHER_TERMS = "only some parts of a batch have a certain term in their loss"
+UNFORESEEN_LOSS = (
+    "%s. The loss has changed after the machines began to split their batches, so the run cannot "
+    "give one machine's model, and stops. Compute every term from the first step on, with a weight "
+    "of 0 until it is needed. To accept a few inexact steps instead, pass --batch split"
+)
 
 
 class _Training:
@@ -82,7 +90,7 @@ class SplitChoice:
         collate_checks: checks the loaders' collate functions.
         log: logs the choice.
         training: what is known about the current training.
-        has_cut_batch: whether a loader has been asked for only a part of some batch.
+        has_cut_batch: whether a loader has been asked for only a part of a batch in this stage.
     """
 
     def __init__(
@@ -110,10 +118,18 @@ class SplitChoice:
         # How each loop, by its call stack, can tell a part from a batch; and how the newest can.
         self._why_loops_look: dict[Hashable, str] = {}
         self._why_looks = ""
+        self._first_step_of_stage = 0
 
     def training_begins(self) -> None:
         """Forgets the previous training."""
         self.training = _Training(self._activity, self._other_parts)
+
+    def stage_begins(self) -> None:
+        """Keeps the next step whole, and has its losses checked."""
+        self._first_step_of_stage = self._activity.counts.steps
+        self.has_cut_batch = False
+        self._loss_checks.stage_begins()
+        self._at_model.resume()
 
     # The present choice.
 
@@ -144,6 +160,14 @@ class SplitChoice:
     def is_in_whole_first_step(self) -> bool:
         """Whether this process has yet to take its first step, and computes all of that step."""
         return self._policy.begins_whole and not self._activity.counts.steps
+
+    @property
+    def awaits_check(self) -> bool:
+        """Whether batches must stay whole, since a loss of this stage has not been checked yet."""
+        if self.has_cut_batch or not self._policy.must_be_exact:
+            return False
+        is_first_step = self._activity.counts.steps == self._first_step_of_stage
+        return is_first_step or self._loss_checks.awaits_loss
 
     @property
     def cuts_batch_norm(self) -> bool:
@@ -245,7 +269,7 @@ class SplitChoice:
 
     # The first step.
 
-    def check_loss(self, loss: Tensor, graph: LossGraph, samples: int) -> None:
+    def check_loss(self, loss: Tensor, kind: Kind, samples: int) -> None:
         """Looks for a reason not to cut batches in the loader, before a loss's backward pass."""
         divisors = self.training.in_loader.divisors
         if divisors.shares.is_ambiguous and self._policy.must_be_exact:
@@ -256,8 +280,10 @@ class SplitChoice:
                 "batch"
             )
         kinds = self._loss_checks.kinds
-        kind = graph.kind
         is_first = not kinds
+        if self._loss_checks.is_missed(kind) and not self.training.doubt:
+            reason = f"the loss of {script_line()} has a term too rarely for it to be checked"
+            self.avoid_loader(reason, is_certain=False)
         if not (kinds[kind] if kind in kinds else len(kinds) >= MAX_CHECKED_LOSSES):
             self._loss_checks.pass_begins(loss, kind)
         if not is_first:
@@ -279,10 +305,18 @@ class SplitChoice:
             self._split_at_model(reason)
         elif policy.accepts_parts and not is_certain:
             self.log.sees_parts(reason)
+        elif is_certain and self.has_cut_batch and policy.must_be_exact:
+            raise ThinwireError(UNFORESEEN_LOSS % reason)
         elif len(self._loss_checks.kinds) == 1 and not policy.may_shard:
             self._leave_to_one_machine(reason, may_accept=not is_certain)
         else:
             self.keep_batches(reason)
+
+    def terms_have_differed(self) -> None:
+        """Handles a step whose parts turned out, before it is taken, to have different terms."""
+        if self._policy.must_be_exact:
+            raise ThinwireError(UNFORESEEN_LOSS % OTHER_TERMS)
+        self.training.in_loader.terms_have_differed()
 
     def _split_at_model(self, reason: str) -> None:
         self._at_model.need(reason)

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire.base.log import detail
 from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.split.script_frames import OWN_TRAINERS
 from thinwire.script.join_mode.split.source import (
@@ -186,12 +185,11 @@ def _check_in_loader(loader: Loading) -> str:
             warnings.simplefilter("ignore")
             return next(iter(checker), "")
     except Exception as error:  # The dataset may need keys that are no integers.
-        detail("the collate function is not checked: %r", error)
-        return ""
+        return _why_unchecked(loader.collate_fn, error)
 
 
 def why_mixes(collate: Collate, samples: list[Any]) -> str:
-    """Returns a reason if a collate function mixes these samples; otherwise ""."""
+    """Returns a reason if a collate function may mix these samples; otherwise ""."""
     samples = samples[:SAMPLES]
     for seed in range(SEEDS if len(samples) > 2 else 0):
         samples = [*samples[1:], samples[0]]
@@ -199,13 +197,16 @@ def why_mixes(collate: Collate, samples: list[Any]) -> str:
             first = _fields_with_rows(collate, samples, seed)
             second = _fields_with_rows(collate, [*samples[:-1], samples[1]], seed)
         except Exception as error:  # A sampler may put only samples of one shape together.
-            detail("the collate function is not checked: %r", error)
-            break
+            return _why_unchecked(collate, error)
         for before, after in zip(first, second, strict=False):
             # Other padding changes every row. A collator may also sort its rows.
             if before.shape == after.shape and len({*_rows(after)} - {*_rows(before)}) > 1:
                 return f"{_description(collate)} makes the samples of a batch depend on each other"
     return ""
+
+
+def _why_unchecked(collate: Collate, error: Exception) -> str:
+    return f"{_description(collate)} may mix its samples, and its check has failed with {error!r}"
 
 
 def _fields_with_rows(collate: Collate, samples: Sequence[Any], seed: int) -> list[Tensor]:

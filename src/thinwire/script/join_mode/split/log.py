@@ -35,6 +35,7 @@ class SplitLog:
 
     def __init__(self) -> None:
         self._logged_cuts: set[Cut] = set()
+        self._logged_cuts_of_calls: set[Cut] = set()
         self._has_explained_whole_steps = False
 
     def split(self, cut: Cut) -> None:
@@ -45,8 +46,8 @@ class SplitLog:
 
     def split_at_model(self, cut: Cut, reason: str) -> None:
         """Logs that the model's calls are divided, and why."""
-        if cut not in self._logged_cuts and is_first_rank():
-            self._logged_cuts.add(cut)
+        if cut not in self._logged_cuts_of_calls and is_first_rank():
+            self._logged_cuts_of_calls.add(cut)
             routine(AT_MODEL, cut.items, reason)
 
     def unsplit_calls(self, reason: str) -> None:

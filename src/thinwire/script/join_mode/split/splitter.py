@@ -10,7 +10,7 @@ calls for one step come in this order:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
 from threading import current_thread, main_thread
@@ -98,6 +98,7 @@ class StepSplitter:
         batch: the state of the current batch.
         part: the part that the script has received last.
         trained_batches: the number of batches that have had a backward pass.
+        batches_of_step: the number of those that the previous step has had.
         cut_parts: the number of parts that were less than a whole step.
     """
 
@@ -129,10 +130,13 @@ class StepSplitter:
         self.batch = OpenBatch()
         self.part = StepPart()
         self.trained_batches = 0
+        self.batches_of_step = 1
         self.cut_parts = 0
         self.step_sampler = step_sampler
         self._activity = activity
         self._listener = PartListener()
+        self._loops: set[Hashable] = set()
+        self._batches_before_step = 0
         self._settle_after_pass: Callable[[], None] | None = None
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
 
@@ -144,11 +148,24 @@ class StepSplitter:
         """Forgets the previous training."""
         self.step_sampler.training_begins()
         self.choice.training_begins()
-        self.loss_checks.training_begins()
+        self.loss_checks.stage_begins()
         self.windows.open_window(passes=0)
         self.training.carried.passes_end()
         self.training = TrainingRecord()
         self.part = StepPart()
+
+    def loop_begins(self, stack: Hashable) -> None:
+        """Begins a stage if the loop that reads a loader is new, or if its optimizer is."""
+        activity = self._activity
+        is_new = stack not in self._loops or activity.has_new_optimizer
+        self._loops.add(stack)
+        choice = self.choice
+        is_cut = choice.split is choice.training.in_loader and self.policy.must_be_exact
+        is_amid_step = any(part.fraction < 1 for part in self.step.trained_parts())
+        if is_new and is_cut and activity.counts.steps and not is_amid_step:
+            choice.stage_begins()
+            if not activity.has_new_optimizer:  # Its first step settles the choice anyway.
+                self._settle_after_pass = partial(choice.first_step_ends, str)
 
     # Parts.
 
@@ -254,7 +271,9 @@ class StepSplitter:
         is_cut = split is self.choice.training.in_loader
         # The first batch of a later training may precede its cut, and must be checked, too.
         if part.samples and (is_cut or split is self.windows):
-            self.choice.check_loss(loss, graph, part.samples)
+            # The second loss of a batch, as in a GAN, is another one even if it ends alike.
+            kind = ("second", *graph.kind) if self.batch.has_trained else graph.kind
+            self.choice.check_loss(loss, kind, part.samples)
         weighing = split.weigh(graph, part, step, counts=is_cut and not self.is_idle)
         step.add_pass(weighing.divisor)
         if self.other_parts.group or self._listener.needs_losses():
@@ -289,6 +308,11 @@ class StepSplitter:
 
     # Steps.
 
+    @property
+    def steps(self) -> int:
+        """The number of steps that the script's optimizers have taken."""
+        return self._activity.counts.steps
+
     def settle_after_first_gradient(
         self, of_any_rank: Callable[[str], str], has_gradient: bool
     ) -> None:
@@ -319,4 +343,6 @@ class StepSplitter:
         """Returns `total`, and begins the next step."""
         total = self.total()
         self.step = Step(total)
+        self.batches_of_step = max(1, self.trained_batches - self._batches_before_step)
+        self._batches_before_step = self.trained_batches
         return total

@@ -164,7 +164,7 @@ class Exchanges:
         self._drops.step_is_averaged(result.is_together)
         self._replica.step_is_averaged(local.trained, result.is_skipped, result.missed)
         if result.terms_differ:
-            self._choice.training.in_loader.terms_have_differed()
+            self._choice.terms_have_differed()
         set_rates(local.optimizer, result.rates)
         if self._ranks.size > 1:
             self._replica.note_trained(local.trained)

@@ -140,11 +140,15 @@ class ModelSplit(Split):
         """Splits at the model from now on. The first reason given is kept."""
         self.why_needed = self.why_needed or reason
         self._loss_checks.stop()
+        self.resume()
+
+    def resume(self) -> None:
+        """Watches the models' calls again, after `stop`."""
         for watcher in self._watchers.values():
             watcher.start()
 
     def stop(self) -> None:
-        """Leaves all calls whole, and stops watching them until `watch` or `need` is called."""
+        """Leaves all calls whole, and stops watching them until they are needed again."""
         self.why_needed = ""
         for watcher in self._watchers.values():
             watcher.stop()

@@ -1,6 +1,6 @@
 """Checks each kind of loss of a training once.
 
-A training's first step is recorded. A loss of another kind that appears later is recorded when it
+A stage's first step is recorded. A loss of another kind that appears later is recorded when it
 appears again. For each backward pass, the calls are `pass_begins` and then `pass_ends`.
 """
 
@@ -61,11 +61,22 @@ class LossChecks:
         self._head: Head | None = None
         self._unused_batches = 0
 
-    def training_begins(self) -> None:
-        """Forgets the losses of the previous training."""
+    def stage_begins(self) -> None:
+        """Forgets the losses of the previous loop or optimizer."""
         self.kinds = {}
         self.passes_left = RECORDED_PASSES
         self._is_first_step = True
+
+    @property
+    def awaits_loss(self) -> bool:
+        """Whether a loss that has appeared is to be checked when it appears again."""
+        return bool(self.passes_left) and not all(self.kinds.values())
+
+    def is_missed(self, kind: Kind) -> bool:
+        """Returns whether a loss with a further term appears again, too late to be checked."""
+        if self.passes_left or self.kinds.get(kind, True):
+            return False
+        return all(len(kind) > len(other) for other, is_checked in self.kinds.items() if is_checked)
 
     def sweep_begins(self) -> None:
         """Forgets the batches of an earlier sweep, which may have computed the data's mean."""
