@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.base.flat import common_device
 from thinwire.base.log import LOG
 from thinwire.base.streams import empty_cache, has_streams, memory_of
@@ -40,6 +42,12 @@ def compile_kernels(params: Sequence[Tensor], outer_on: object) -> None:
     """Compiles the GPU kernels early, while no other machine is waiting for this machine."""
     if outer_on != "cpu":
         codec_device(common_device(params[:1]))
+
+
+def load_host_kernels(params: Sequence[Tensor]) -> None:
+    """Imports the kernels for a model on the CPU. Call it before a wait for another machine."""
+    if all(p.is_cpu for p in params):
+        kernels.for_gradients(host.CPU)
 
 
 def needed_bytes(params: Sequence[Tensor]) -> int:

@@ -11,13 +11,16 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
+from thinwire.coordination.machine.inputs import read_files
 from thinwire.coordination.membership.peers import partners
 from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry, make_arrival
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import of_first_rank, training_driver
 from thinwire.script.join_mode.requested import has_listener, why_command_is_local
 from thinwire.script.join_mode.synchronous.support import refuse_if_asked
+from thinwire.sync.common.memory import load_host_kernels
 from thinwire.sync.membership.meeting import HAS_ROUNDS, declare_local, read_why_local
 from thinwire.sync.state.states import stored_states
 
@@ -73,6 +76,9 @@ def why_run_is_local(optimizer: Optimizer, number: int) -> str:
     asked = why_command_is_local()
     if drive(arrival.has_run()):
         return asked or drive(read_why_local()) or HAS_ROUNDS
+    if arrival.identity.machine:
+        read_files()  # The kernels' files are no inputs of the script.
+        load_host_kernels(params_of(optimizer))
     drive(arrival.await_first_machine())
     # Another machine declares local steps before it trains, so its heartbeat is read first.
     has_begun = bool(partners(arrival.channel.view().peers, arrival.folder))

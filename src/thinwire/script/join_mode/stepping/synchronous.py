@@ -35,7 +35,7 @@ from thinwire.script.join_mode.synchronous.support import (
     why_unsupported,
 )
 from thinwire.sync.common.interrupts import Interrupts
-from thinwire.sync.common.memory import compile_kernels
+from thinwire.sync.common.memory import compile_kernels, load_host_kernels
 from thinwire.sync.state.states import Steps, read_steps, steps_in, stored_states
 from thinwire.trainers.follow import Skipper
 
@@ -98,7 +98,8 @@ class SynchronousStepping(Stepping):
             compile_kernels(params_of(optimizer), setting("outer_on"))
         # This must precede `arrive`, in which the reporter wraps the script's signal handlers.
         self._signals = InterruptHandler(self, has_ranks=size > 1).signals
-        registry.arrive(optimizer, number, models, is_synchronous=True)
+        if registry.arrive(optimizer, number, models, is_synchronous=True) and rank == 0:
+            load_host_kernels(params_of(optimizer))  # Meanwhile the others learn of this machine.
         channel = launcher_channel()
         assert registry.reporter is not None
         assert channel is not None
