@@ -223,6 +223,8 @@ def train_twice_per_batch(optimizer, second):
         classes(model(x), y).backward()
         optimizer.step()
         second.zero_grad()
+        if "third" in style:
+            classes(model(-x), y).backward()
         pairs(model(x), y).backward()
         second.step()
 
@@ -240,10 +242,27 @@ def train_with_later_term(optimizer):
         terms(model(x), y).backward()
         optimizer.step()
 
+def each_sample(out, y):
+    return sum(classes(out[n, None], y[n, None]) for n in range(len(y))) / len(y)
+
+def train_with_second_loader(optimizer):
+    other = iter(short_loader)
+    for x, y in loader:
+        try:
+            noise, _ = next(other)
+        except StopIteration:
+            other = iter(short_loader)
+            noise, _ = next(other)
+        optimizer.zero_grad()
+        classes(model(x + noise), y).backward()
+        optimizer.step()
+
 style = sys.argv[1]
 window = 3 if "window" in style else 1
 torch.manual_seed(0)
-samples = [*zip(torch.randn(16 * 24, 8), torch.arange(16 * 24) % 3)]
+size = 16 * 40 + 5 if "short" in style else 16 * (25 if "leftover" in style else 24)
+samples = [*zip(torch.randn(size, 8), torch.arange(size) % 3)]
+short_loader = torch.utils.data.DataLoader(samples[:160], 16) if "nested" in style else None
 if __name__ == "__main__":
     model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
     first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
@@ -254,8 +273,12 @@ if __name__ == "__main__":
         train_twice_per_batch(optimizer, torch.optim.SGD(model[2].parameters(), 0.05))
     elif "setattr" in style:
         train_with_later_term(optimizer)
+    elif "nested" in style:
+        train_with_second_loader(optimizer)
+    elif "short" in style:
+        train(each_sample, optimizer)
     else:
-        for loss_of in (classes, pairs) if "optimizer" in style else [classes]:
+        for loss_of in [classes] if "loop" in style else (classes, pairs):
             if "optimizer" in style:
                 optimizer = torch.optim.SGD(model.parameters(), 0.05)
             train(loss_of, optimizer)
@@ -265,11 +288,15 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.in_ci("loop", "optimizer", "loop_alike_window_worker")
-@pytest.mark.parametrize(
-    "style",
-    ["loop", "loop_worker", "loop_alike_window_worker", "optimizer", "twice", "twice_worker"],
-)
+AT_MODEL_LATER = [
+    "loop", "loop_worker", "loop_window_leftover", "function", "optimizer", "twice", "twice_worker",
+    "twice_third", "short",
+]  # fmt: skip
+ALIKE = ["loop_alike_window_worker", "nested_alike"]
+
+
+@pytest.mark.in_ci("function", "twice_third", "short", "nested_alike")
+@pytest.mark.parametrize("style", [*AT_MODEL_LATER, *ALIKE])
 def test_a_later_stage_is_checked_before_its_parts_count(run, style):  # noqa: F811
     Path("train.py").write_text(STAGES)
     run.style = style

@@ -67,11 +67,12 @@ class SweepCut:
 
     def _choose(self) -> Cut:
         role = self._role
+        is_first_cut_of_samples = self.cut is None or self.cut.unit != "sample"
         cut = self.cut = self._choice.cut_for(role, is_final=True)
         self._choice.sweep_begins(role, cut, self._guess.stack, self._why_collate_looks)
         self.cutter = None
         if cut.unit == "sample":
-            if torch.is_grad_enabled():
+            if is_first_cut_of_samples and torch.is_grad_enabled():
                 self._data.splitter.loop_begins(self._guess.stack)
             self.cutter = BatchCutter(
                 self._data.splitter, cut, role, self._first, self._knows_places

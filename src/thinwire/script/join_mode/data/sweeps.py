@@ -116,6 +116,10 @@ class LoaderSweep(Iterator[Any]):
         self._unconfirmed_samples = 0
         self._lengths_by_plans: dict[int, int] = {}
         self._guess = TrainingGuess(role, data.roles, activity, data.sweeps)
+        # A script may restart a second loader, whose batch it pairs with the part that it holds.
+        is_new_loop = self._guess.stack not in role.sweep_trained
+        if role.trains and is_new_loop and data.splitter.holds_untrained_part:
+            self._guess.assume(trains=True)
         self._seeds = SweepSeeds(data, role, self.epoch, self._resumed_from)
         first = Slot(self.epoch, 0, self._facts.length)
         self._split = SweepCut(

@@ -63,6 +63,7 @@ class BatchCutter:
         self.cut_batches = 0
         self._knows_places = knows_places
         self._trains = False
+        self._has_cut = False
         # The step in which a loss last awaited its check, and the whole batches that must follow.
         self._step_of_check: int | None = None
         self._whole_batches = 0
@@ -110,7 +111,11 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
         positions = select(samples)
-        self._choice.has_cut_batch |= len(positions) < samples
+        if len(positions) < samples:
+            self._choice.has_cut_batch = True
+            if not self._has_cut:
+                self._has_cut = True
+                self._splitter.cutting_sweeps.add(self)
         self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
         return select, positions
 
@@ -180,6 +185,7 @@ class BatchCutter:
 
     def sweep_ends(self) -> None:
         """Records the batches that Accelerate has read ahead, and the script gets only now."""
+        self._splitter.cutting_sweeps.discard(self)
         if not self._arrived:
             self._splitter.batch_ends()
         while self._arrived:

@@ -7,7 +7,7 @@
 
 A loader's sweep asks `cut_for` what could be divided, and calls `sweep_begins`. The first step is
 whole: `check_loss` has its losses checked, and `first_step_ends` settles the choice. Each later
-*stage*, which has another loop or another optimizer, begins in the same way.
+*stage*, which has another loop, optimizer or loss function, begins in the same way.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from thinwire.script.join_mode.split.modules import Modules, inspect_modules
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
 from thinwire.script.join_mode.split.script_frames import script_line
+from thinwire.script.join_mode.split.shares import adds_up_samples
 from thinwire.script.join_mode.split.ways import LoaderSplit, Split, WindowSplit
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
@@ -44,7 +45,7 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 MAX_CHECKED_LOSSES = 8
 """Limits how many kinds of loss are checked, since a script may build a new graph in every step."""
 NO_SPLIT = Split()
-OTHER_TERMS = "only some parts of a batch have a certain term in their loss"
+OTHER_TERMS = "the loss before %s has a term in only some parts of a batch"
 UNFORESEEN_LOSS = (
     "%s. The loss has changed after the machines began to split their batches, so the run cannot "
     "give one machine's model, and stops. Compute every term from the first step on, with a weight "
@@ -124,10 +125,11 @@ class SplitChoice:
         """Forgets the previous training."""
         self.training = _Training(self._activity, self._other_parts)
 
-    def stage_begins(self) -> None:
-        """Keeps the next step whole, and has its losses checked."""
-        self._first_step_of_stage = self._activity.counts.steps
-        self.has_cut_batch = False
+    def stage_begins(self, is_whole: bool) -> None:
+        """Has the losses of the next step checked, and keeps that step whole if it can be."""
+        if is_whole:
+            self._first_step_of_stage = self._activity.counts.steps
+            self.has_cut_batch = False
         self._loss_checks.stage_begins()
         self._at_model.resume()
 
@@ -295,6 +297,10 @@ class SplitChoice:
             )
         elif items < MIN_SAMPLES * self._policy.fewest_machines:
             self.keep_batches(f"a batch of {items} would leave a machine with a single sample")
+        elif self._policy.must_be_exact and adds_up_samples(kind, samples):
+            # No divisor shows how such a sum grows with its samples.
+            reason = f"the loss of {script_line()} adds a term for each sample"
+            self.avoid_loader(reason, is_certain=False)
 
     def avoid_loader(self, reason: str, is_certain: bool = True) -> None:
         """Stops cutting batches in the loader. The user may overrule an uncertain reason."""
@@ -315,7 +321,7 @@ class SplitChoice:
     def terms_have_differed(self) -> None:
         """Handles a step whose parts turned out, before it is taken, to have different terms."""
         if self._policy.must_be_exact:
-            raise ThinwireError(UNFORESEEN_LOSS % OTHER_TERMS)
+            raise ThinwireError(UNFORESEEN_LOSS % (OTHER_TERMS % script_line()))
         self.training.in_loader.terms_have_differed()
 
     def _split_at_model(self, reason: str) -> None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import Iterator
-from types import FrameType
+from functools import partial
+from types import FrameType, FunctionType
+from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.base.callers import package_of
 from thinwire.base.private_apis.python import names_of
@@ -61,6 +63,27 @@ def is_inside(module: str) -> bool:
     """Returns whether a function of this module is among the active calls."""
     frames = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_globals.get("__name__") == module for frame, _ in frames)
+
+
+def is_stateless_callable(value: Any) -> bool:
+    """Returns whether a value may be a loss function, as opposed to a model."""
+    kind = type(value)  # `isinstance` would ask a lazy object for its class.
+    if issubclass(kind, nn.Module):
+        return next(value.parameters(), None) is None
+    return issubclass(kind, FunctionType | partial)
+
+
+def functions_of_script() -> frozenset[tuple[str, object]]:
+    """Returns each name under which the running script holds a function, and that one's code."""
+    variables = (item for frame in frames_outside(OWN_TRAINERS) for item in names_of(frame).items())
+    functions = ((name, value) for name, value in variables if is_stateless_callable(value))
+    return frozenset((name, _code_of(function)) for name, function in functions)
+
+
+def _code_of(function: Any) -> object:
+    if isinstance(function, partial):
+        return _code_of(function.func)
+    return function.__code__ if isinstance(function, FunctionType) else type(function)
 
 
 def scalars_in(frame: FrameType) -> dict[str, Tensor]:

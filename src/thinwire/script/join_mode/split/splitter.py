@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from threading import current_thread, main_thread
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -27,12 +28,13 @@ from thinwire.coordination.plans.timer import time_after_kernels
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.choice import SplitChoice
 from thinwire.script.join_mode.split.identities import TermNames
-from thinwire.script.join_mode.split.loss_check.checks import LossChecks
+from thinwire.script.join_mode.split.loss_check.checks import RECORDED_PASSES, LossChecks
 from thinwire.script.join_mode.split.losses import LossGraphs, share_losses
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import OpenBatch, Place, StepPart
 from thinwire.script.join_mode.split.policy import SplitPolicy
 from thinwire.script.join_mode.split.reads import LossReads
+from thinwire.script.join_mode.split.script_frames import functions_of_script
 from thinwire.script.join_mode.split.step import Step, StepTotal
 from thinwire.script.join_mode.split.ways import OpenWindow, WindowSplit
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
@@ -100,6 +102,7 @@ class StepSplitter:
         trained_batches: the number of batches that have had a backward pass.
         batches_of_step: the number of those that the previous step has had.
         cut_parts: the number of parts that were less than a whole step.
+        cutting_sweeps: the `BatchCutter` of each open sweep that has cut a batch.
     """
 
     def __init__(self, policy: SplitPolicy, step_sampler: StepSampler, activity: Activity) -> None:
@@ -132,11 +135,13 @@ class StepSplitter:
         self.trained_batches = 0
         self.batches_of_step = 1
         self.cut_parts = 0
+        self.cutting_sweeps: WeakSet[object] = WeakSet()
         self.step_sampler = step_sampler
         self._activity = activity
         self._listener = PartListener()
         self._loops: set[Hashable] = set()
         self._batches_before_step = 0
+        self._trained_part = self.part
         self._settle_after_pass: Callable[[], None] | None = None
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
 
@@ -155,15 +160,17 @@ class StepSplitter:
         self.part = StepPart()
 
     def loop_begins(self, stack: Hashable) -> None:
-        """Begins a stage if the loop that reads a loader is new, or if its optimizer is."""
+        """Begins a stage if a sweep's loop is new, or has another optimizer or loss function."""
         activity = self._activity
-        is_new = stack not in self._loops or activity.has_new_optimizer
-        self._loops.add(stack)
         choice = self.choice
-        is_cut = choice.split is choice.training.in_loader and self.policy.must_be_exact
-        is_amid_step = any(part.fraction < 1 for part in self.step.trained_parts())
-        if is_new and is_cut and activity.counts.steps and not is_amid_step:
-            choice.stage_begins()
+        if not self.policy.must_be_exact:
+            return
+        loop = stack, functions_of_script()
+        is_new = loop not in self._loops or activity.has_new_optimizer
+        self._loops.add(loop)
+        if is_new and activity.counts.steps and choice.split is choice.training.in_loader:
+            # The script may pair this sweep's batches with those of a sweep that is being cut.
+            choice.stage_begins(is_whole=not self.cutting_sweeps)
             if not activity.has_new_optimizer:  # Its first step settles the choice anyway.
                 self._settle_after_pass = partial(choice.first_step_ends, str)
 
@@ -231,6 +238,13 @@ class StepSplitter:
             carried.rows_are("all")
 
     @property
+    def holds_untrained_part(self) -> bool:
+        """Whether the script has received a cut batch, and is on its way to the backward pass."""
+        is_training = torch.is_grad_enabled() and not self._activity.is_evaluating
+        is_open = bool(self.cutting_sweeps) and self.part is not self._trained_part
+        return is_training and is_open and self.part.fraction < 1
+
+    @property
     def is_idle(self) -> bool:
         """Whether other machines train on the samples that the script has received last."""
         return self.step_sampler.is_idle(self.part.plan)
@@ -255,6 +269,7 @@ class StepSplitter:
         if part.place != self.batch.place:  # The batch was a guess, or Accelerate has read ahead.
             self.batch = OpenBatch(part.place)
         self.batch.pass_begins()
+        self._trained_part = part
         if self.training.carried.is_relevant:
             self.training.carried.passes_end()
         loss_list = losses if isinstance(losses, list | tuple) else (losses,)
@@ -271,9 +286,10 @@ class StepSplitter:
         is_cut = split is self.choice.training.in_loader
         # The first batch of a later training may precede its cut, and must be checked, too.
         if part.samples and (is_cut or split is self.windows):
-            # The second loss of a batch, as in a GAN, is another one even if it ends alike.
-            kind = ("second", *graph.kind) if self.batch.has_trained else graph.kind
-            self.choice.check_loss(loss, kind, part.samples)
+            # A batch's further losses, as in a GAN, are other ones even if they end alike.
+            is_further = is_cut and self.batch.passes > 1 and not step.has_unused_part
+            number = min(self.batch.passes, RECORDED_PASSES) if is_further else 1
+            self.choice.check_loss(loss, (f"pass {number}", *graph.kind), part.samples)
         weighing = split.weigh(graph, part, step, counts=is_cut and not self.is_idle)
         step.add_pass(weighing.divisor)
         if self.other_parts.group or self._listener.needs_losses():
@@ -343,6 +359,8 @@ class StepSplitter:
         """Returns `total`, and begins the next step."""
         total = self.total()
         self.step = Step(total)
-        self.batches_of_step = max(1, self.trained_batches - self._batches_before_step)
+        # A second optimizer's step follows without another batch.
+        batches = self.trained_batches - self._batches_before_step
+        self.batches_of_step = batches or self.batches_of_step
         self._batches_before_step = self.trained_batches
         return total

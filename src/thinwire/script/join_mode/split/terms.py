@@ -27,6 +27,8 @@ LINEAR = (
 """Autograd's names for the operations by which a loss is put together from its terms."""
 MAX_TERMS = 64
 """A tensor with more elements than this is assumed to hold samples rather than loss terms."""
+MAX_SCALARS = 4 * MAX_TERMS
+"""A loss's graph is read only up to this many scalar operations."""
 IS_LOSS_SCALE = "thinwire.is_loss_scale"
 """The metadata key that marks the autograd node of a `GradScaler`'s multiplication."""
 MEAN = 1
@@ -128,7 +130,7 @@ class LossGraph:
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
         """Yields the terms that lead to `node`; `factors` lie between that node and the loss."""
-        if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
+        if node in self.scalars or len(self.scalars) > MAX_SCALARS:
             return
         self.scalars.append(node)
         operands = grad_operands(node)

@@ -24,7 +24,7 @@ RECORDED_PASSES = 4
 MAX_UNUSED_BATCHES = 8
 """The number of batches that are followed without a backward pass. Each may stay in memory."""
 Kind = tuple[str, ...]
-"""The names of the operations that put a loss together from its terms."""
+"""A loss's place among those of its batch, and the operations that put its terms together."""
 
 
 class Finding(NamedTuple):

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from numbers import Number
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -26,6 +26,7 @@ from thinwire.script.join_mode.split.script_frames import (
     FIXED_LOSSES,
     frames_outside,
     is_of_library,
+    is_stateless_callable,
 )
 from thinwire.script.join_mode.split.source import (
     Definition,
@@ -116,7 +117,7 @@ class _Function:
         loss_functions = {
             node
             for flow in self._flows
-            if _is_stateless_callable(value_of(flow.target, self._values))
+            if is_stateless_callable(value_of(flow.target, self._values))
             for node in ast.walk(flow.value)
         }
         if not (targets or loss_functions):
@@ -139,7 +140,7 @@ class _Function:
         lines = [value.lineno for value in values if changes_loss(value)]
         called = (node.func for node in targets if isinstance(node, ast.Call))
         for function in (each for each in called if isinstance(each, ast.Attribute)):
-            is_stateless = _is_stateless_callable(value_of(function, self._values))
+            is_stateless = is_stateless_callable(value_of(function, self._values))
             if is_stateless and conditions.is_reassigned(function.attr):
                 lines.append(function.lineno)
         return min(lines, default=0)
@@ -286,10 +287,3 @@ def _first_items(value: Any) -> list[Any]:
 def _is_loss(value: Any) -> bool:
     """Returns whether a value is a loss, or a loss for each sample."""
     return isinstance(value, Tensor) and value.is_floating_point() and value.dim() <= 1
-
-
-def _is_stateless_callable(value: Any) -> bool:
-    """Returns whether a value may be a loss function, as opposed to a model."""
-    if isinstance(value, nn.Module):
-        return next(value.parameters(), None) is None
-    return isinstance(value, FunctionType | partial)
