@@ -154,7 +154,9 @@ def test_a_script_that_needs_local_steps_trains_on_one_machine(run, style) -> No
 
 def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
     run.style = "drifts"
-    outputs, logs = run.together("--sync gradients --speed 3", "--speed 1")
+    # A busy host would make the link seem slow, and the run take fewer bits.
+    options = "--min-bits 16 --speed"
+    outputs, logs = run.together(f"--sync gradients {options} 3", f"{options} 1")
     assert "the weights of machines [1] differ from those of machine 0" in logs[0]
     assert samples_in(outputs[0]) > 2 * samples_in(outputs[1])
     assert run.distance(0, 1) < 0.02
