@@ -20,6 +20,7 @@ import torch
 from bench import pages, stored
 from bench.netlab.jobs import compile_kernels
 from bench.scoreboard import page
+from bench.scoreboard.host import on_quiet_host
 from bench.scoreboard.jobs import JOBS, RealJob
 from bench.scoreboard.measure import measure
 from thinwire.cli.signals import run_program
@@ -35,18 +36,19 @@ def measure_all(names: Sequence[str], seeds: Sequence[int], data: Path, keeps: b
     rows: list[stored.Row] = []
     try:
         for name in names:
-            job_rows = [
-                {"job": name, "method": method, "seed": seed, **figures}
-                for seed in seeds
-                for method, figures in measure(JOBS[name], seed, data)
-            ]
+            with on_quiet_host(name):
+                job_rows = [
+                    {"job": name, "method": method, "seed": seed, **figures}
+                    for seed in seeds
+                    for method, figures in measure(JOBS[name], seed, data)
+                ]
             rows += job_rows
             if not keeps:
                 stored.replace(page.NAME, COMMAND, {"job": name}, job_rows)
     finally:
         print(page.comparison(rows, earlier))
-    if not keeps:
-        pages.main()
+        if rows and not keeps:
+            pages.main()
 
 
 def main() -> int:

@@ -40,7 +40,8 @@ every step, with no link to wait for. PowerSGD is torch's hook, with rank 8 and 
   in 240 steps.
 - A `Trainer` fine-tunes all 22.7M parameters of all-MiniLM-L6-v2, in 100 steps of 32 samples.
   Banking77 is by Casanueva and others. DDP would need over ten minutes at 100 Mbit/s, and is
-  left out."""
+  left out. One machine's time at 1 Gbit/s is from a single slow run, so the speedups at that rate
+  are too high: compare their seconds with the median at 100 Mbit/s."""
 SCALED = f"""\
 A small regression imitates each job. It has the job's number of tensors, and its layers sleep for
 as long as one consumer GPU would roughly compute. Its link carries as many bits per parameter and
@@ -49,9 +50,10 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
 - **On two machines,** {FIXED_SHARE:.0%} of a pass does not shrink with the batch.
   thinwire's kernels are queued as on a GPU, as are those of the one machine that it is compared
   with. Low-rank factors take the time of the real job's matrix products. Each of
-  [the codec's launches](gpu_model.md#launches-of-a-synchronous-step) adds 10 µs. YOLOv8s is charged
-  those of ResNet-50. The time of rounding is not modelled. QLoRA's steps are shortened to a
-  quarter, so its overhead on the host counts fourfold.
+  [the codec's launches](gpu_model.md#launches-of-a-synchronous-step) adds 10 µs, except in figures
+  from commit 6c9c1c0b or earlier. YOLOv8s is charged those of ResNet-50. The time of rounding is
+  not modelled. QLoRA's steps are shortened to a quarter, so its overhead on the host counts
+  fourfold.
 - **On more machines,** a pass shrinks in proportion to the batch. All machines share two cores, so
   steps and links are stretched for both methods: threefold on 8 machines, and eightfold on 16.
   These runs end before the guard would allow fewer than 4 bits.

@@ -10,9 +10,11 @@ import pytest
 
 from bench import ROOT, pages, stored, tuning
 from bench.headline import headline_picture
+from bench.scoreboard import host
 from bench.scoreboard import page as scoreboard
 from bench.scoreboard.jobs import DDP, THINWIRE
 from tests.repository.recipes import RECIPES
+from thinwire.errors import ThinwireError
 
 
 def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
@@ -126,3 +128,12 @@ def test_benchmarks_import_each_other_by_their_full_names() -> None:
         text = file.read_text(encoding="utf-8")
         imported = re.findall(r"^ *(?:import|from) (\w+)", text, re.MULTILINE)
         assert {*imported} & {each.stem for each in files} == set(), file
+
+
+def test_the_scoreboard_discards_a_job_on_a_busy_host(monkeypatch) -> None:
+    readings = iter([(50.0, 900.0), (55.0, 1000.0), (55.0, 1000.0), (85.0, 1100.0)])
+    monkeypatch.setattr(host, "_stolen_and_wanted_seconds", readings.__next__)
+    with host.on_quiet_host("demo"):
+        pass
+    with pytest.raises(ThinwireError, match=r"30% .* job lora"), host.on_quiet_host("lora"):
+        pass
