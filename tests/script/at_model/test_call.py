@@ -160,3 +160,24 @@ def test_missing_rows_are_computed_in_the_precision_of_their_call():
         expected = survivor.models[0](X)
     assert found.dtype == torch.bfloat16
     assert torch.equal(found + 0, expected)
+
+
+@pytest.mark.parametrize("first", [torch.float32, torch.bfloat16])
+def test_machines_of_other_precisions_get_the_same_outputs(first):
+    module = new_models()[0]
+    layouts = {nn.Linear: check_call(module, module, Arguments((X,), {}))}
+    link = Link(is_up=True)
+
+    def outputs_of(number, dtype):
+        machine = Machine(number, link, layouts)
+        rows = []
+        machine.models[0].register_forward_hook(lambda *call: rows.append(len(call[2])))
+        with torch.autocast("cpu", dtype, enabled=dtype != torch.float32):
+            outputs = machine.call(machine.models[0], X).clone().float()
+        assert rows == [len(ROWS[number])]
+        return outputs
+
+    with ThreadPoolExecutor(2) as pool:
+        one, other = pool.map(outputs_of, (0, 1), (first, torch.float16))
+    torch.testing.assert_close(one, module(X), atol=0.03, rtol=0)
+    assert one.equal(other)

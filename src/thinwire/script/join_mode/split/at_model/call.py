@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import math
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -40,6 +41,8 @@ INPUT_TOLERANCE = 1e-3
 """Two machines' inputs count as equal if their fingerprints differ by this fraction."""
 SCALARS = -1
 """Stands for all scalar outputs, which share one note."""
+_FLOATS = {str(each): each for each in (torch.bfloat16, torch.float16, torch.float32)}
+"""The types in which machines of different precisions may compute one output."""
 _LENGTH = struct.Struct("<I")
 
 
@@ -93,6 +96,7 @@ class _NoteHead(NamedTuple):
     inputs: Sequence[Sequence[float]]
     generators: int
     scalars: Sequence[Any]
+    dtype: str
 
 
 class SplitCall:
@@ -227,29 +231,39 @@ class SplitCall:
         shares = self.shares
         per_row = len(own) // len(shares.own_rows)
         has_share = shares.machine in shares.rows
-        notes = self._swap(index, _Scalars(), host.bytes_of(own) if has_share else b"")
+        notes = self._swap(index, _Scalars(), host.bytes_of(own) if has_share else b"", own.dtype)
+        dtypes = {m: _FLOATS.get(head.dtype, own.dtype) for m, (head, _) in notes.items()}
         whole = own.new_empty((per_row * self._arguments.rows, *own.shape[1:]))
         for machine, rows in shares.rows.items():
             shape = (per_row * len(rows), *own.shape[1:])
             if machine == shares.machine:
                 piece = own
-            elif machine in notes and len(notes[machine][1]) == shape[0] * own[0].nbytes > 0:
-                data = torch.frombuffer(bytearray(notes[machine][1]), dtype=own.dtype)
-                piece = host.to_device(data.view(shape), own.device)
+            elif machine in notes and len(notes[machine][1]) == _size(shape, dtypes[machine]) > 0:
+                data = torch.frombuffer(bytearray(notes[machine][1]), dtype=dtypes[machine])
+                piece = host.to_device(data.view(shape), own.device).to(own.dtype)
             elif self._peers.needs_no_values:
                 piece = own[:1].expand(shape)
             else:
                 piece = self._repeat(machine)[index].to(own.dtype)
             whole.index_copy_(0, index_of(rows, own.device, per_row), piece)
+        # Each machine's script must get the same values, to make the same decisions.
+        for dtype in _FLOATS.values():
+            if dtype in dtypes.values():
+                whole = whole.to(dtype).to(own.dtype)
         return whole
 
     def _swap(
-        self, topic: int, scalars: _Scalars, values: Bytes = b""
+        self, topic: int, scalars: _Scalars, values: Bytes = b"", dtype: torch.dtype | None = None
     ) -> dict[int, tuple[_NoteHead, Bytes]]:
         """Sends a note. Returns those of the machines that have made the same call."""
         shares = self.shares
         own = _NoteHead(
-            [shares.seed, topic], shares.own_rows, self._inputs(), self._generators, scalars
+            [shares.seed, topic],
+            shares.own_rows,
+            self._inputs(),
+            self._generators,
+            scalars,
+            str(dtype),
         )
         text = json.dumps(own).encode()
         notes = {}
@@ -379,6 +393,10 @@ def _without_statistics(module: nn.Module) -> Iterator[None]:
     finally:
         for layer in layers:
             vars(layer)["track_running_stats"] = True
+
+
+def _size(shape: Sequence[int], dtype: torch.dtype) -> int:
+    return math.prod(shape) * dtype.itemsize
 
 
 def _read_head(text: Bytes) -> _NoteHead | None:
