@@ -105,8 +105,9 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
         select, plan = self._step_sampler.assign(self._cut, slot)
-        is_checked = self._is_whole_for_check()
-        if self._stays_whole(plan) or is_checked:
+        # Both calls count this batch, so neither may be skipped.
+        is_whole_for_check = self._is_whole_for_check()
+        if self._stays_whole(plan) or is_whole_for_check:
             is_copy = self._step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
@@ -122,7 +123,7 @@ class BatchCutter:
     def _is_whole_for_check(self) -> bool:
         """Returns whether the next batch belongs to a step that is whole for a loss's check."""
         choice = self._choice
-        if choice.is_in_whole_first_step:
+        if choice.is_in_whole_first_step:  # `WholeSteps` completes the run's first step.
             return True
         splitter = self._splitter
         if choice.awaits_check or self._step_of_check == splitter.steps:

@@ -77,12 +77,12 @@ def functions_of_script() -> frozenset[tuple[str, object]]:
     """Returns each name under which the running script holds a function, and that one's code."""
     variables = (item for frame in frames_outside(OWN_TRAINERS) for item in names_of(frame).items())
     functions = ((name, value) for name, value in variables if is_stateless_callable(value))
-    return frozenset((name, _code_of(function)) for name, function in functions)
+    return frozenset((name, _code_or_class(function)) for name, function in functions)
 
 
-def _code_of(function: Any) -> object:
+def _code_or_class(function: Any) -> object:
     if isinstance(function, partial):
-        return _code_of(function.func)
+        return _code_or_class(function.func)
     return function.__code__ if isinstance(function, FunctionType) else type(function)
 
 

@@ -41,7 +41,7 @@ INPUT_TOLERANCE = 1e-3
 """Two machines' inputs count as equal if their fingerprints differ by this fraction."""
 SCALARS = -1
 """Stands for all scalar outputs, which share one note."""
-_FLOATS = {str(each): each for each in (torch.bfloat16, torch.float16, torch.float32)}
+_FLOATS = {str(dtype): dtype for dtype in (torch.bfloat16, torch.float16, torch.float32)}
 """The types in which machines of different precisions may compute one output."""
 _LENGTH = struct.Struct("<I")
 
@@ -236,10 +236,11 @@ class SplitCall:
         whole = own.new_empty((per_row * self._arguments.rows, *own.shape[1:]))
         for machine, rows in shares.rows.items():
             shape = (per_row * len(rows), *own.shape[1:])
+            values = notes[machine][1] if machine in notes else b""
             if machine == shares.machine:
                 piece = own
-            elif machine in notes and len(notes[machine][1]) == _size(shape, dtypes[machine]) > 0:
-                data = torch.frombuffer(bytearray(notes[machine][1]), dtype=dtypes[machine])
+            elif len(values) and len(values) == _bytes_of_tensor(shape, dtypes[machine]):
+                data = torch.frombuffer(bytearray(values), dtype=dtypes[machine])
                 piece = host.to_device(data.view(shape), own.device).to(own.dtype)
             elif self._peers.needs_no_values:
                 piece = own[:1].expand(shape)
@@ -395,7 +396,7 @@ def _without_statistics(module: nn.Module) -> Iterator[None]:
             vars(layer)["track_running_stats"] = True
 
 
-def _size(shape: Sequence[int], dtype: torch.dtype) -> int:
+def _bytes_of_tensor(shape: Sequence[int], dtype: torch.dtype) -> int:
     return math.prod(shape) * dtype.itemsize
 
 

@@ -76,7 +76,8 @@ class LossChecks:
         """Returns whether a loss with a further term appears again, too late to be checked."""
         if self.passes_left or self.kinds.get(kind, True):
             return False
-        return all(len(kind) > len(other) for other, is_checked in self.kinds.items() if is_checked)
+        lengths = (len(known_kind) for known_kind, is_checked in self.kinds.items() if is_checked)
+        return len(kind) > max(lengths, default=0)
 
     def sweep_begins(self) -> None:
         """Forgets the batches of an earlier sweep, which may have computed the data's mean."""
