@@ -27,7 +27,14 @@ x = torch.randn(200, features)
 data = torch.utils.data.TensorDataset(x, x.roll(1, 1).sin(), (x[:, 0] > -0.5).long())
 loader = torch.utils.data.DataLoader(data, 24, shuffle=True)
 width = int(os.environ.get("WIDTH", 32))
-model = nn.Sequential(nn.Linear(features, width), nn.Tanh(), nn.Linear(width, features))
+calls = []
+
+class Counted(nn.Tanh):
+    def forward(self, x):
+        calls.append(len(x))
+        return super().forward(x)
+
+model = nn.Sequential(nn.Linear(features, width), Counted(), nn.Linear(width, features))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.8)
 scaler = torch.amp.GradScaler("cpu", enabled="SCALED" in os.environ)
@@ -49,6 +56,7 @@ with tw.connect(model, optimizer, scheduler, scaler, **options) as run:
             optimizer.zero_grad()
         scheduler.step()
     who = run.map(lambda n: (n, run.machine), range(6))
+last["calls"] = len(calls)
 torch.save({"model": model.state_dict(), "who": who, "stopped": run.stopped, **last}, "gpt.pt")
 """
 
@@ -134,6 +142,7 @@ def test_a_loader_and_a_weight_give_the_same_under_thinwire_run(machines) -> Non
     assert apart(first["model"], second["model"]) == 0
     assert apart(first["model"], alone["model"]) < 1e-4
     assert first["loss"] == second["loss"] == pytest.approx(alone["loss"], rel=1e-3)
+    assert first["calls"] == alone["calls"]  # `thinwire run` leaves the model's calls alone.
     assert first["who"] == second["who"]
     assert [n for n, _ in first["who"]] == [*range(6)]
     assert {machine for _, machine in first["who"]} == {0, 1}

@@ -104,6 +104,8 @@ def follower() -> ScriptFollower:
     if command_options().get("join"):
         from thinwire.script.join_mode.world import JoinedWorld
 
+        splitter = machine_data().splitter
+        ON_CONNECT.extend([splitter.at_model.stop, splitter.loss_checks.stop])
         return _hooked(JoinedWorld(machine_data()).follower)
     from thinwire.script.ddp_mode.world import SharedWorld
 

@@ -11,6 +11,7 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.batches import BatchCutter
 from thinwire.script.join_mode.split.collate import Loading
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_read_by_trainer
+from thinwire.script.models import one_search
 
 
 class SweepCut:
@@ -55,8 +56,10 @@ class SweepCut:
         division = self._data.division
         role = self._role
         is_divided = division.sharding_enabled and not role.stays_unsharded
-        if self.cut is None and is_divided and division.is_split(role):
-            self._choose()
+        if self.cut is None and is_divided:
+            with one_search():
+                if division.is_split(role):
+                    self._choose()
 
     def first_batch_is_fetched(self) -> None:
         """Reads the loop of a sweep that has no cut, since that may be chosen outside the loop."""
