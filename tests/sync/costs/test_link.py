@@ -4,7 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.sync.costs.link import LinkTimer
+from thinwire.coordination.machine.transfers import TransferMeter
+from thinwire.coordination.store.calls import Create, Names, Pause, Remove
+from thinwire.sync.costs.link import PROBES, TURN_TIMEOUT, TURNS, LinkTimer
 from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.transport.peers.messages import Kind, Message, Tag
 
@@ -23,3 +25,29 @@ def test_only_the_senders_backward_pass_hides_a_transfer(pass_ends_at, hidden) -
     report = timer.report(connections, trips=1)
     assert report.per_byte == pytest.approx(2 / gradient_bytes(ENTRIES, 4))
     assert report.overlap_share == pytest.approx(hidden)
+
+
+@pytest.mark.parametrize("busy_turns", [0, 1, 5])
+def test_a_turn_to_probe_is_taken_away_only_once_its_transfers_have_stopped(busy_turns) -> None:
+    probe = LinkTimer(False, bytes, lambda: 1).probe(ENTRIES)
+    time = 0.0
+    request = next(probe)
+    while not isinstance(request, Remove):
+        if isinstance(request, Pause):
+            answer = time = time + request.seconds
+        elif request == Names(PROBES):
+            answer = [str(n) for n in range(min(busy_turns, int(time / TURN_TIMEOUT)))]
+        else:
+            answer = True if isinstance(request, Create) else ["1"]
+        request = probe.send(answer)
+    assert request.names == (f"{TURNS}/1",)
+    assert time == pytest.approx((busy_turns + 1) * TURN_TIMEOUT, abs=1)
+
+
+def test_a_header_alone_gives_no_estimate_of_a_transfer() -> None:
+    meter = TransferMeter("machine 0", SimpleNamespace(monotonic=iter([0, 6, 10]).__next__))
+    seconds_left = []
+    for done in (0, 8, 2_000_000):
+        meter.update("model", done, 6_000_000)
+        seconds_left.append(meter.current.seconds_left)
+    assert seconds_left == [0, 0, 20]

@@ -12,6 +12,8 @@ FIRST_LINE = 5.0
 MAX_LINE_INTERVAL = 120.0
 """A transfer is first logged after `FIRST_LINE` seconds. The interval then doubles with each line,
 up to `MAX_LINE_INTERVAL`."""
+MIN_TIMED_SHARE = 0.001
+"""A smaller share of a transfer, such as its header, says nothing about its rate."""
 
 
 class TransferMeter:
@@ -47,7 +49,8 @@ class TransferMeter:
         moved_bytes = done - self._bytes_at_start
         total = max(done, total)
         elapsed = now - self._start_time
-        seconds_left = round(elapsed * (total - done) / moved_bytes, 1) if moved_bytes > 0 else 0.0
+        has_rate = moved_bytes > MIN_TIMED_SHARE * total
+        seconds_left = round(elapsed * (total - done) / moved_bytes, 1) if has_rate else 0.0
         self.current = Transfer(kind, done, total, seconds_left)
         if now >= self._next_log_time and moved_bytes > 0:
             self._log_interval = min(MAX_LINE_INTERVAL, 2 * self._log_interval)

@@ -26,7 +26,8 @@ from thinwire.transport.peers.messages import Connection, Kind, Message
 PROBES = "step-probes"
 TURNS = "steps/probing"
 TURN_TIMEOUT = 10.0
-"""The maximum seconds of a turn. Machines probe in turn, since they share the listener's link."""
+"""A turn ends after so many seconds without a new transfer. Machines probe in turn, since they
+share the listener's link."""
 KEPT_TIMES = 5
 MIN_TIMED_BYTES = 1 << 16
 MIN_TIMED_SECONDS = 0.1
@@ -165,6 +166,7 @@ def _await_turn() -> StoreCoroutine[str]:
         if (yield Create(f"{TURNS}/{ticket}", b"")):
             break
     since: dict[int, float] = {}
+    probe_objects: set[str] = set()
     log_at = (yield from now()) + 2 * TURN_TIMEOUT
     while (first_ticket := min(numbers((yield Names(TURNS))), default=ticket)) < ticket:
         since.setdefault(first_ticket, (yield from now()))
@@ -172,6 +174,13 @@ def _await_turn() -> StoreCoroutine[str]:
         if time > log_at:
             log_at = math.inf
             routine("waiting for other machines to measure their links to the listener")
-        if time - since[first_ticket] > TURN_TIMEOUT:
+        if time - since[first_ticket] <= TURN_TIMEOUT:
+            continue
+        # A probe that began beside a slow one would be slow, too, and so would all later ones.
+        new_objects = {*(yield Names(PROBES))} - probe_objects
+        probe_objects |= new_objects
+        if new_objects:
+            since[first_ticket] = time
+        else:
             yield Remove((f"{TURNS}/{first_ticket}",))
     return f"{TURNS}/{ticket}"
