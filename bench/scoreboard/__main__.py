@@ -1,6 +1,6 @@
 """Measures every figure of the README, and prints each one beside the stored figure.
 
-    sudo python -m bench.scoreboard --data BANKING77              # all jobs, in under an hour
+    sudo python -m bench.scoreboard --data BANKING77              # all jobs, in about an hour
     sudo python -m bench.scoreboard lora demo --seeds 0 1 2       # medians of interleaved runs
 
 BANKING77 holds that dataset's train.csv and test.csv. The new figures replace the stored ones of

@@ -27,7 +27,8 @@ MAX_LOSS_RISE = 0.02
 ABOUT = """\
 `make scoreboard` measures this page with default settings, and marks each figure that has fallen.
 A machine is a network namespace on one Linux host. **No GPU has run any of it.** The host's speed
-varies from minute to minute, so single runs of a real job can differ by a quarter."""
+varies from minute to minute, by up to twofold. So a single run of a real job ranks only methods
+that are far apart."""
 REAL = """\
 Each machine has one CPU thread. Times run from the start of the first step until the last machine
 has saved its model, so they include the machines' meeting and thinwire's checks. Traffic is the
@@ -40,8 +41,7 @@ every step, with no link to wait for. PowerSGD is torch's hook, with rank 8 and 
   in 240 steps.
 - A `Trainer` fine-tunes all 22.7M parameters of all-MiniLM-L6-v2, in 100 steps of 32 samples.
   Banking77 is by Casanueva and others. DDP would need over ten minutes at 100 Mbit/s, and is
-  left out. One machine's time at 1 Gbit/s is from a single slow run, so the speedups at that rate
-  are too high: compare their seconds with the median at 100 Mbit/s."""
+  left out."""
 SCALED = f"""\
 A small regression imitates each job. It has the job's number of tensors, and its layers sleep for
 as long as one consumer GPU would roughly compute. Its link carries as many bits per parameter and
@@ -50,13 +50,13 @@ step as the real link would. It gets the bits that it tolerates, and the real jo
 - **On two machines,** {FIXED_SHARE:.0%} of a pass does not shrink with the batch.
   thinwire's kernels are queued as on a GPU, as are those of the one machine that it is compared
   with. Low-rank factors take the time of the real job's matrix products. Each of
-  [the codec's launches](gpu_model.md#launches-of-a-synchronous-step) adds 10 µs, except in figures
-  from commit 6c9c1c0b or earlier. YOLOv8s is charged those of ResNet-50. The time of rounding is
-  not modelled. QLoRA's steps are shortened to a quarter, so its overhead on the host counts
-  fourfold.
+  [the codec's launches](gpu_model.md#launches-of-a-synchronous-step) adds 10 µs. YOLOv8s is charged
+  those of ResNet-50. The time of rounding is not modelled. QLoRA's steps are shortened to a
+  quarter, so its overhead on the host counts fourfold.
 - **On more machines,** a pass shrinks in proportion to the batch. All machines share two cores, so
   steps and links are stretched for both methods: threefold on 8 machines, and eightfold on 16.
-  These runs end before the guard would allow fewer than 4 bits.
+  These runs end before the guard would allow fewer than 4 bits. The launchers' heartbeats are not
+  scaled down, and take about a sixth of the listener's link on 16 machines.
 
 *Whole run* is thinwire's speedup from the first step to the last, and *second half* that of the
 later steps. Checking a script and timing it on one machine take as long as four to seven unsplit
