@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import compress, repeat
 from operator import is_
 from types import FunctionType, ModuleType
@@ -23,6 +24,8 @@ MAX_REFERENCES = 5
 MAX_HELD = 200
 """A search follows this many references in a row, and this many of each object's."""
 _CODE_TYPES = (ModuleType, FunctionType, type)
+_SEARCH: list[list[nn.Module]] = []
+"""The modules that the heap search has found, for each open `one_search` block."""
 Wrapper = nn.parallel.DistributedDataParallel
 
 
@@ -96,3 +99,23 @@ def objects_of[T](kind: type[T], made_after: object) -> list[T]:
     # Not issubclass: for an abstract class it takes a second per million objects.
     matches = map(type.__subclasscheck__, repeat(kind), map(type, everything))
     return list(compress(everything, matches))
+
+
+def modules_on_heap(made_after: object) -> list[nn.Module]:
+    """Returns all modules that exist in the program; `made_after` is as for `objects_of`."""
+    if _SEARCH and _SEARCH[-1]:
+        return _SEARCH[-1]
+    modules = objects_of(nn.Module, made_after)
+    if _SEARCH:
+        _SEARCH[-1] = modules
+    return modules
+
+
+@contextmanager
+def one_search() -> Iterator[None]:
+    """Caches `modules_on_heap` for the duration of a block. The block must not create modules."""
+    _SEARCH.append([])
+    try:
+        yield
+    finally:
+        _SEARCH.pop()

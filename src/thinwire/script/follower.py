@@ -24,7 +24,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from thinwire.base.ending import forget_exit, has_failed
-from thinwire.base.heap import objects_of
+from thinwire.base.heap import objects_of, one_search
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.private_apis.python import when_main_thread_ends
 from thinwire.base.private_apis.torch import (
@@ -53,7 +53,7 @@ from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives,
 from thinwire.script.loads import LOADED_STATES, MADE_AT, STEPS_IN_BACKWARD_KEY
 from thinwire.script.loops import Place, current_place
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
-from thinwire.script.models import is_container, one_search
+from thinwire.script.models import is_container
 from thinwire.script.rounds import ScriptRounds, StateKeeper
 from thinwire.script.without_rounds import CHECK_INTERVAL, Reason, WithoutRounds, rounds_on
 from thinwire.script.wrapped import WrappedModel

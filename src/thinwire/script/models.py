@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import torch
 from torch import nn
 
-from thinwire.base.heap import Wrapper, objects_of
+from thinwire.base.heap import Wrapper, modules_on_heap
 from thinwire.base.private_apis.torch import is_sharded, own_modules, own_parameters
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
@@ -20,8 +18,6 @@ FSDP1_ERROR = (
     "FullyShardedDataParallel (FSDP1) flattens its weights, so machines cannot exchange them. Use "
     "FSDP2: `fully_shard`, or `fsdp_version: 2` in Accelerate and the Trainer"
 )
-_SEARCH: list[list[nn.Module]] = []
-"""The modules that the heap search has found, for each open `one_search` block."""
 
 
 class LooseParameters(nn.ParameterList):
@@ -93,26 +89,11 @@ def modules_of_script(made_after: object) -> list[nn.Module]:
     """Returns all modules of the script; `made_after` is as for `objects_of`."""
     # Search the heap, since forward hooks would miss models: compiled code hides its calls, and
     # Lightning never calls the root module.
-    if _SEARCH and _SEARCH[-1]:
-        return _SEARCH[-1]
-    modules = [m for m in objects_of(nn.Module, made_after) if _is_initialized(m)]
+    modules = [m for m in modules_on_heap(made_after) if _is_initialized(m)]
     # Leave out the containers that thinwire has created itself.
     internal_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
     internal_types = (Part, Mirror, LooseParameters)
-    found = [m for m in modules if not (isinstance(m, internal_types) or id(m) in internal_lists)]
-    if _SEARCH:
-        _SEARCH[-1] = found
-    return found
-
-
-@contextmanager
-def one_search() -> Iterator[None]:
-    """Caches the heap search for the duration of a block. The block must not create modules."""
-    _SEARCH.append([])
-    try:
-        yield
-    finally:
-        _SEARCH.pop()
+    return [m for m in modules if not (isinstance(m, internal_types) or id(m) in internal_lists)]
 
 
 def outermost(modules: list[nn.Module]) -> list[nn.Module]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from thinwire.base.heap import one_search
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.guess import TrainingGuess
@@ -11,7 +12,6 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.batches import BatchCutter
 from thinwire.script.join_mode.split.collate import Loading
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_read_by_trainer
-from thinwire.script.models import one_search
 
 
 class SweepCut:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from torch import nn
 
-from thinwire.script.models import modules_of_script
+from thinwire.base.heap import modules_on_heap
 from thinwire.sync.common.carried import RECURRENT_LAYERS
 
 BATCH_NORMS = (
@@ -29,7 +29,7 @@ class Modules(NamedTuple):
 
 def inspect_modules(made_after: object) -> Modules:
     """Inspects all live modules, since it is unknown which ones will train; see `objects_of`."""
-    modules = modules_of_script(made_after)
+    modules = modules_on_heap(made_after)
     has_batch_norm = any(isinstance(m, BATCH_NORMS) and _may_train(m) for m in modules)
     return Modules(has_batch_norm, any(isinstance(m, RECURRENT_LAYERS) for m in modules))
 
