@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from llvmlite import ir
@@ -101,16 +102,14 @@ def _operate(op: Any, context: Any, builder: Any, signature: Any, args: Any) -> 
 
 
 def _define(op: Any) -> None:
-    def operate(typing: Any, a: Any, b: Any) -> Any:
-        result = a if op in _ARITHMETIC else types.uint64
-        return result(a, b), lambda *given: _operate(op, *given)
+    # Not `overload`, which would compile a function for each pair of types.
+    def result_type(a, b):  # type: ignore[no-untyped-def]  # Numba reads its signature.
+        if not isinstance(a, _Register):
+            return None
+        return a if op in _ARITHMETIC else types.uint64
 
-    compiled = _intrinsic(operate)
-
-    def chosen(a, b):  # type: ignore[no-untyped-def]  # Numba compares it with the lambda.
-        return (lambda a, b: compiled(a, b)) if isinstance(a, _Register) else None  # noqa: PLW0108
-
-    _NUMBA.overload(op)(chosen)
+    _NUMBA.type_callable(op)(lambda _: result_type)
+    _NUMBA.lower_builtin(op, _Register, types.Any)(partial(_operate, op))
 
 
 for _op in (*_ARITHMETIC, *_COMPARISONS):

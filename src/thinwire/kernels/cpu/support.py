@@ -160,6 +160,7 @@ carray: Any = numba.carray  # type: ignore[attr-defined]
 """Views the memory at a pointer as an array of a given length and dtype, inside a kernel."""
 
 
+_njit: Any = numba.njit  # Its annotations lack the options that leave out entry points.
 KERNELS: list[Any] = []
 """Every kernel of this package, compiled once and cached on disk. Other packages compile their own
 kernels, which are not listed here."""
@@ -171,7 +172,7 @@ def kernel[F: Callable[..., Any]](function: F) -> F:
     if disabled():
         return function
     # The "numpy" error model drops the branch on division by zero, which stops vectorising.
-    compiled: Any = numba.njit(nogil=True, error_model="numpy")(function)
+    compiled: Any = _njit(nogil=True, error_model="numpy", no_cfunc_wrapper=True)(function)
     cache = KernelCache(compiled.py_func, compiled.targetoptions)
     set_cache(compiled, cache)
     if function.__module__.startswith(f"{__package__}."):
@@ -220,7 +221,10 @@ def inlined[F: Callable[..., Any]](function: F) -> F:
 
 def merged[F: Callable[..., Any]](function: F) -> F:
     """Like `inlined`, but LLVM inlines the function, which compiles faster if it is long."""
-    return cast(F, numba.njit(nogil=True, error_model="numpy", forceinline=True)(function))
+    # Only kernels may call it, so it needs no entry points for Python and C.
+    without_entries = {"no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+    compiler = _njit(nogil=True, error_model="numpy", forceinline=True, **without_entries)
+    return cast(F, compiler(function))
 
 
 @inlined
