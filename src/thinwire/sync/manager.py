@@ -425,6 +425,7 @@ class Manager:
         )
         return report._replace(
             link=link,
+            samples=self.reviewer.unjudged_samples(report),
             has_share=frame.header.gradient.divisor > 0,
             keeps_machines=self._setup.keeps_machines,
             is_listener=self._setup.identity.listens,

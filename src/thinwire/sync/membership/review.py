@@ -45,7 +45,7 @@ from thinwire.sync.costs.steps import GroupStep, steps_in
 from thinwire.sync.costs.timings import Timings
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.membership.member import Member
-from thinwire.sync.reducer.frames import Frames, Report, Reports, listener_in
+from thinwire.sync.reducer.frames import Frames, Report, Reports, StepSample, listener_in
 
 MAX_INTERVAL = 16
 INTERVAL_SECONDS = 2.0
@@ -120,6 +120,10 @@ class Reviewer:
     def is_near(self, group: StepGroup) -> bool:
         """Returns whether the exchange that has just ended is one of the last before a review."""
         return group.index + LINK_SAMPLES > self._next_review_index
+
+    def unjudged_samples(self, report: Report) -> list[StepSample]:
+        """Returns the samples that a review may still use. Each member sends them to all others."""
+        return [sample for sample in report.samples if sample.exchange >= self._first_new_exchange]
 
     def request(self) -> None:
         """Makes this member report in its next frame. The others then report one frame later."""

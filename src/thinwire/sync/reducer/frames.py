@@ -183,7 +183,7 @@ class Report(NamedTuple):
         step: the times that the member needs for its share, and for a whole step.
         link: the measured speed of the member's links.
         has_share: whether the member's gradient counts in this exchange.
-        samples: the times of the member's latest steps.
+        samples: the times of the member's latest steps that no review has used yet.
         contention: the factor by which the member's step shrinks if the other machines are idle.
         host: an identifier that is equal for machines that share a kernel; 0 if unknown.
         keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
