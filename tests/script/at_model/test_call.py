@@ -168,16 +168,17 @@ def test_machines_of_other_precisions_get_the_same_outputs(first):
     layouts = {nn.Linear: check_call(module, module, Arguments((X,), {}))}
     link = Link(is_up=True)
 
-    def outputs_of(number, dtype):
-        machine = Machine(number, link, layouts)
+    def outputs_of(machine, dtype):
         rows = []
         machine.models[0].register_forward_hook(lambda *call: rows.append(len(call[2])))
         with torch.autocast("cpu", dtype, enabled=dtype != torch.float32):
             outputs = machine.call(machine.models[0], X).clone().float()
-        assert rows == [len(ROWS[number])]
+        assert rows == [len(ROWS[machine.number])]
         return outputs
 
+    # Not in the threads, which would draw their weights from one generator.
+    machines = [Machine(number, link, layouts) for number in ROWS]
     with ThreadPoolExecutor(2) as pool:
-        one, other = pool.map(outputs_of, (0, 1), (first, torch.float16))
+        one, other = pool.map(outputs_of, machines, (first, torch.float16))
     torch.testing.assert_close(one, module(X), atol=0.03, rtol=0)
     assert one.equal(other)
