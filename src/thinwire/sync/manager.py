@@ -422,6 +422,7 @@ class Manager:
             exchanges=exchanges,
             asked_bits=self._setup.min_bits,
             reachable_bits=self._reachable_bits,
+            factoring_seconds=costs.factoring,
         )
         return report._replace(
             link=link,

@@ -161,7 +161,7 @@ class Run:
         self._times.add(TimedStep(1.0, self._plan, seconds=self._steps.wholes[step]))
 
     def _costs(self, step: int) -> StepCosts:
-        """Returns what a run measures of its link. It does not know the time of factoring."""
+        """Returns what a run measures of its link. Its estimate of factoring is far too low."""
         job = self._scenario.job_at(step)
         part, fraction = self._times.quick()
         part *= 0.5 / fraction

@@ -16,7 +16,7 @@ from thinwire.sync.costs.estimates import StepCosts
 from thinwire.sync.costs.steps import GroupStep
 from thinwire.sync.costs.timings import Timings
 from thinwire.sync.harm.guard import Guard
-from thinwire.sync.reducer.frames import Report, StepSample
+from thinwire.sync.reducer.frames import LinkReport, Report, StepSample
 
 
 @pytest.mark.parametrize("tail", [0.0, 0.8])
@@ -92,6 +92,21 @@ def controller_after(steps, reports):
     for step in steps:
         controller = controller.after([step], Review(reports, costs_in(reports), {4: 0}))
     return controller
+
+
+def test_a_group_does_not_try_factors_that_would_cost_more_than_the_link() -> None:
+    link = LinkReport(per_byte=1e-8, entries=10_000_000)
+    for factoring, bits in (0.0, 1), (0.2, 4):
+        reports = reports_of(2, 0.5, 1, link=link._replace(factoring_seconds=factoring))
+        review = Review(reports, costs_in(reports), {4: 0, 1: 0})
+        assert Controller(Timings(4)).after(steps_of([0.5], [0.5], cost=0.06), review).bits == bits
+
+
+def test_slow_first_steps_do_not_keep_a_group_at_wider_gradients() -> None:
+    reports = reports_of(2, 0.5, 1, link=LinkReport(per_byte=1e-8, entries=10_000_000))
+    review = Review(reports, costs_in(reports), {8: 0, 4: 0})
+    first = Controller(Timings(4)).after(steps_of([0.5], [0.5], cost=0.3)[:4], review)
+    assert first.at(8).after(steps_of([0.5], [0.5], cost=0.11)[:4], review).bits == 4
 
 
 def test_only_the_machine_that_stalls_is_left_out_of_three() -> None:

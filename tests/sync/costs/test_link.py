@@ -13,18 +13,36 @@ from thinwire.transport.peers.messages import Kind, Message, Tag
 ENTRIES = 1 << 20
 
 
-@pytest.mark.parametrize(("pass_ends_at", "hidden"), [(10.0, 0.0), (10.5, 0.25), (13.0, 1.0)])
-def test_only_the_senders_backward_pass_hides_a_transfer(pass_ends_at, hidden) -> None:
-    received = [
-        Message(Tag(Kind.SUM, 0), 1, b"body", due=10.0, arrived=12.0),
-        Message(Tag(Kind.FRAME, 0), 1, b"frame", due=pass_ends_at, arrived=max(12.0, pass_ends_at)),
-    ]
+def report_of(*messages):
+    """Times an exchange whose messages are given by their kind, due time and arrival."""
+    received = [Message(Tag(kind, 0), 1, b"body", *times) for kind, *times in messages]
     connections = {1: SimpleNamespace(trip=0.0, leads_to_listener=False)}
     timer = LinkTimer(True, bytes, lambda: 1)
     timer.exchange_ends(received, connections, ENTRIES, bits=4)
-    report = timer.report(connections, trips=1)
+    return timer.report(connections, trips=1)
+
+
+@pytest.mark.parametrize("frame_delay", [0.0, 5.0])
+@pytest.mark.parametrize("kind", [Kind.SUM, Kind.SHARD])
+@pytest.mark.parametrize(("pass_ends_at", "hidden"), [(10.0, 0.0), (10.5, 0.25), (13.0, 0.5)])
+def test_only_the_senders_backward_pass_hides_a_transfer(
+    pass_ends_at, hidden, kind, frame_delay
+) -> None:
+    arrived = max(11.0, pass_ends_at) + 1
+    frame_at = pass_ends_at + frame_delay
+    report = report_of(
+        (kind, 10.0, 11.0),
+        (kind, pass_ends_at, arrived),
+        (Kind.FRAME, frame_at, max(arrived, frame_at)),
+    )
     assert report.per_byte == pytest.approx(2 / gradient_bytes(ENTRIES, 4))
     assert report.overlap_share == pytest.approx(hidden)
+
+
+@pytest.mark.parametrize("first_kind", [Kind.SUM, Kind.SHARD])
+def test_a_sum_that_follows_the_backward_pass_is_not_hidden(first_kind) -> None:
+    report = report_of((first_kind, 10.0, 11.0), (Kind.FRAME, 10.0, 11.0), (Kind.SUM, 11.0, 12.0))
+    assert report.overlap_share == 0
 
 
 @pytest.mark.parametrize("busy_turns", [0, 1, 5])

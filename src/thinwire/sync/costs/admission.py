@@ -140,7 +140,7 @@ def costs_in(reports: Reports) -> StepCosts:
     slowest = max(links, key=lambda link_report: link_report.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
-    costs = StepCosts(step, wait, link.entries, link.round_seconds, overlap)
+    costs = StepCosts(step, wait, link.entries, link.round_seconds, overlap, link.factoring_seconds)
     min_bits = max(link.asked_bits, link.reachable_bits)
     return costs._replace(min_bits=min_bits, is_asked=bool(link.asked_bits))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink
@@ -119,9 +120,7 @@ class LinkTimer:
         ):
             return
         seconds = _busy_seconds(received)
-        # A member's backward pass hides the transfer until it sends its frame. This machine's own
-        # pass must not count: it may end later only because the link has delayed its start.
-        all_ready_at = max(message.due for message in received if message.tag.kind == Kind.FRAME)
+        all_ready_at = _end_of_backward(received)
         window = max(0.0, all_ready_at - min(message.due for message in received))
         share = _busy_seconds(received, until=all_ready_at) / seconds if seconds else 0.0
 
@@ -147,6 +146,21 @@ class LinkTimer:
         self._transfers.append(
             TimedTransfer(per_byte, overlap, slowest, seconds_without / body_bytes)
         )
+
+
+def _end_of_backward(received: Sequence[Message]) -> float:
+    """Returns the time until which the other members' backward passes have hidden the transfer.
+
+    This machine's own pass must not count: it may end later only because the link has delayed its
+    start. Nor must the time between a member's last bucket and its frame. Links are timed around
+    reviews, whose reports delay the frames, so wider gradients would seem to be free.
+    """
+    last_due = {
+        message.tag.kind: message.due for message in sorted(received, key=attrgetter("due"))
+    }
+    # Without owners, a bucket is sent as a SUM. An owner's SUM may follow its frame.
+    last_bucket = last_due.get(Kind.SHARD, last_due.get(Kind.SUM, math.inf))
+    return min(last_bucket, last_due[Kind.FRAME])
 
 
 def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:

@@ -142,6 +142,9 @@ class Timings:
         left = self.left.get(bits)
         if left is None:
             return estimate
+        # A group's first steps are slow at any width, and fewer dense bits cost no more than these.
+        if left.times == 1 and bits < self.bits and not is_low_rank(bits):
+            return min(left.cost, estimate)
         # A timing holds until another one costs the run little. Two more steps are then under way.
         # The first time, the link's rate may say that it is cheap, since a bad spell may be over.
         expected = left.cost if left.times > 1 else min(left.cost, estimate)

@@ -142,6 +142,7 @@ class LinkReport(NamedTuple):
         latency_without, per_byte_without: the same `Wait` without that member.
         asked_bits: the user's `--min-bits`; 0 without one.
         reachable_bits: the fewest bits that the shapes of the model's tensors allow.
+        factoring_seconds: the estimated time that low-rank factors would add to a step.
     """
 
     latency: float = 0.0
@@ -156,6 +157,7 @@ class LinkReport(NamedTuple):
     per_byte_without: float = 0.0
     asked_bits: float = 0.0
     reachable_bits: float = 0.0
+    factoring_seconds: float = 0.0
 
 
 class StepSample(NamedTuple):
