@@ -45,6 +45,17 @@ def test_a_sum_that_follows_the_backward_pass_is_not_hidden(first_kind) -> None:
     assert report.overlap_share == 0
 
 
+def test_a_machine_that_owns_only_an_early_bucket_sees_the_whole_backward_pass() -> None:
+    report = report_of(
+        (Kind.SHARD, 10.0, 11.0),
+        (Kind.SUM, 12.0, 13.0),
+        (Kind.SUM, 14.0, 15.0),
+        (Kind.FRAME, 14.0, 15.0),
+        (Kind.SUM, 16.0, 17.0),
+    )
+    assert report.overlap_share == pytest.approx(0.5)
+
+
 @pytest.mark.parametrize("busy_turns", [0, 1, 5])
 def test_a_turn_to_probe_is_taken_away_only_once_its_transfers_have_stopped(busy_turns) -> None:
     probe = LinkTimer(False, bytes, lambda: 1).probe(ENTRIES)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from operator import attrgetter
 from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink
@@ -155,12 +154,11 @@ def _end_of_backward(received: Sequence[Message]) -> float:
     start. Nor must the time between a member's last bucket and its frame. Links are timed around
     reviews, whose reports delay the frames, so wider gradients would seem to be free.
     """
-    last_due = {
-        message.tag.kind: message.due for message in sorted(received, key=attrgetter("due"))
-    }
-    # Without owners, a bucket is sent as a SUM. An owner's SUM may follow its frame.
-    last_bucket = last_due.get(Kind.SHARD, last_due.get(Kind.SUM, math.inf))
-    return min(last_bucket, last_due[Kind.FRAME])
+    frame_dues = {m.author: m.due for m in received if m.tag.kind == Kind.FRAME}
+    buckets = (message for message in received if message.tag.kind != Kind.FRAME)
+    # An owner sends its last sums after its frame.
+    early_dues = (m.due for m in buckets if m.due <= frame_dues.get(m.author, -math.inf))
+    return max(early_dues, default=-math.inf)
 
 
 def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:
