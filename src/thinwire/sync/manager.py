@@ -53,6 +53,7 @@ from thinwire.sync.reducer.frames import Mismatch, Orders, Report, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.reducer.summing_thread import SummingThread
 from thinwire.sync.state.repair import Occasion, Repairs, Weights
 
 OFFLINE_AFTER = 120.0
@@ -88,6 +89,7 @@ class Manager:
             self.member, self._candidate, self.reviewer, self.repairs
         )
         self._overlap = BackwardOverlap()
+        self._summing = SummingThread(self._overlap.lock)
         self._clock = setup.driver.system.monotonic
         self._orders: Orders | None = None  # The leader's decisions, until a frame carries them.
         self._view_at_meeting: ClusterView | None = None
@@ -189,11 +191,16 @@ class Manager:
         group = self.member.group
         if group is None or self.is_newcomer or len(mean.buckets) < 2 or not contribution.factor:
             return
-        if (reduction := group.begin_early(mean, self.member.bits)) is not None:
-            self._overlap.pass_begins(reduction, contribution)
+        if (reduction := group.begin_early(mean, self.member.bits)) is None:
+            return
+        self._overlap.pass_begins(reduction, contribution)
+        if reduction.owners and mean.is_on_host:
+            group.mailbox.on_shard = self._summing.wake
+            self._summing.begin(reduction)
 
     def backward_ends(self) -> None:
         """Sends buckets while the GPU finishes the backward pass. Call it before any GPU sync."""
+        self._summing.end()
         self._overlap.drain_device()
 
     def all_reduce(
@@ -291,6 +298,7 @@ class Manager:
     def close(self) -> None:
         """Leaves the run, and ends all connections to other members."""
         drive = self._setup.driver.drive
+        self._summing.close()
         self._overlap.close()
         try:
             drive(unless_stopped(self.member.leave_group()))
@@ -461,6 +469,7 @@ class Manager:
         """
         member = self.member
         drive = self._setup.driver.drive
+        self._summing.end()  # Only one thread at a time may use the mailbox.
         try:
             return drive(coroutine)
         except Dropped:

@@ -9,7 +9,7 @@ which says that none of its messages is still needed.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from threading import Event
 from typing import NamedTuple
 
@@ -37,6 +37,7 @@ class Mailbox:
         leaving: for each member that has announced to leave, the first exchange that it misses.
         farewell: the data that this member sends when it announces to leave.
         farewells: that data from the other members, by machine, if it was not empty.
+        on_shard: called in a connection's thread whenever a SHARD has arrived.
     """
 
     def __init__(self, machine: int, network: Network, exchange: int, wake: Event) -> None:
@@ -45,6 +46,7 @@ class Mailbox:
         self.leaving: dict[int, int] = {}
         self.farewell = b""
         self.farewells: dict[int, bytes] = {}
+        self.on_shard: Callable[[], None] = lambda: None
         self._machine = machine
         self._network = network
         self._wake = wake
@@ -199,6 +201,8 @@ class Mailbox:
         This runs in the connection's thread, so a leaving member need not wait for this script.
         """
         self._inbox.append(message)
+        if message.tag.kind == Kind.SHARD:
+            self.on_shard()
         if message.tag.kind == Kind.LEAVING and message.author in self.connections:
             if message.data:
                 self.farewells[message.author] = bytes(message.data)

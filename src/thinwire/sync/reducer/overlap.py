@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from threading import Lock
+from threading import RLock
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
@@ -106,12 +106,16 @@ class _Pass(NamedTuple):
 
 
 class BackwardOverlap:
-    """Tracks one backward pass at a time, using hooks on the parameters."""
+    """Tracks one backward pass at a time, using hooks on the parameters.
+
+    Attributes:
+        lock: held by each hook. Each GPU has a thread of its own in a backward pass.
+    """
 
     def __init__(self) -> None:
         self._pass: _Pass | None = None
         self._hooks: WeakKeyDictionary[GradientMean, list[_BucketHooks]] = WeakKeyDictionary()
-        self._lock = Lock()  # Each GPU has a thread of its own in a backward pass.
+        self.lock = RLock()  # A signal handler may interrupt a hook, and then take it.
 
     def pass_begins(self, reduction: Reduction, contribution: Contribution) -> None:
         """Starts to track a backward pass that is expected to be the last of its step."""
@@ -155,7 +159,7 @@ class BackwardOverlap:
         reduction, contribution, all_hooks = self._pass
         hooks = all_hooks[bucket]
         # The exchange raises the same FrameError later, outside the script's backward pass.
-        with self._lock, OWN_TIME, suppress(FrameError):
+        with self.lock, OWN_TIME, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
             hooks.arrived.append(index)
             if hooks.is_complete and reduction.mean.is_final_after_pass(bucket):
