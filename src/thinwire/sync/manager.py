@@ -89,7 +89,7 @@ class Manager:
             self.member, self._candidate, self.reviewer, self.repairs
         )
         self._overlap = BackwardOverlap()
-        self._summing = SummingThread(self._overlap.lock)
+        self._summing = SummingThread(self._overlap.reduction_lock)
         self._clock = setup.driver.system.monotonic
         self._orders: Orders | None = None  # The leader's decisions, until a frame carries them.
         self._view_at_meeting: ClusterView | None = None

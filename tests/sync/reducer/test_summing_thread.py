@@ -6,10 +6,12 @@ import weakref
 
 import pytest
 import torch
+from torch import nn
 
 from tests.sync.in_memory import Exchange, state_of
 from thinwire.errors import FrameError
 from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.reducer.summing_thread import SummingThread
 from thinwire.transport.peers.messages import Kind
@@ -42,7 +44,7 @@ def send_shards(exchange) -> None:
 
 
 def has_sum(exchange) -> bool:
-    return any(Kind.SUM is part for key in [*exchange.held] if exchange.held[key] for part in key)
+    return any(key[1] is Kind.SUM and messages for key, messages in exchange.held.copy().items())
 
 
 def wait_until(condition) -> None:
@@ -89,3 +91,27 @@ def test_a_gradients_memory_outlives_an_assignment_until_its_shard_is_summed() -
     assert memory() is not None
     exchange.reductions[0].advance()
     assert memory() is None
+
+
+def test_hooks_and_the_thread_share_a_backward_pass() -> None:
+    def reduced(overlaps):
+        torch.manual_seed(0)
+        models = [nn.Sequential(*(nn.Linear(64, 64) for _ in range(8))) for _ in range(3)]
+        means = [GradientMean(list(model.parameters()), least=4096) for model in models]
+        overlap = BackwardOverlap()
+        thread = SummingThread(overlap.reduction_lock)
+        for _ in range(10):
+            exchange = Exchange(means, 4, owners=(0, 1, 2))
+            exchange.on_link = lambda kind, data: thread.wake() or data
+            for model, reduction in zip(models, exchange.reductions, strict=True):
+                model.zero_grad()
+                if overlaps:
+                    overlap.pass_begins(reduction, Contribution(1.0))
+                    thread.begin(reduction)
+                model(torch.randn(5, 64)).square().sum().backward()
+                thread.end()
+            exchange.run()
+        thread.close()
+        return state_of(means)
+
+    assert reduced(overlaps=True).equal(reduced(overlaps=False))

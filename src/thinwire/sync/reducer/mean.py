@@ -131,8 +131,6 @@ class GradientMean:
         # Gradients on another device cross the bus only once: their copies are kept for `apply`.
         self._keeps_copies = self.device != params[0].device
         self._copies: dict[int, BucketGradient] = {}
-        # On the host, the gradients from `encode` to `sum_shard`, which another thread may call.
-        self._unsummed: dict[int, BucketGradient] = {}
         # Both caches hold only the latest width.
         self._codecs: dict[float, list[BucketCodec]] = {}
         self._shards: dict[tuple[float, ...], list[dict[int, range]]] = {}
@@ -158,6 +156,10 @@ class GradientMean:
         """Returns the `grad` of the tensor of each piece in a bucket."""
         params = self.params
         return [params[piece.tensor].grad for piece in self._buckets[bucket].pieces]
+
+    def aliases(self, bucket: int) -> list[Tensor | None]:
+        """Like `gradients`, but these keep their memory if the script assigns to `grad.data`."""
+        return [grad if grad is None else grad.detach() for grad in self.gradients(bucket)]
 
     def codecs(self, bits: float) -> list[BucketCodec]:
         """Returns the codec of each bucket."""
@@ -208,44 +210,38 @@ class GradientMean:
     ) -> DeviceBody:
         """Returns the body of weight * gradients + residual; see `DenseCodec.encode`."""
         codec = self.codecs(bits)[bucket]
-        gradients = self.gradients(bucket)
-        may_sum_in_thread = bool(owned) and self.is_on_host
-        if may_sum_in_thread:
-            # An alias keeps its memory, even if the script assigns to `grad.data` during the sum.
-            gradients = [grad if grad is None else grad.detach() for grad in gradients]
-        gradient = self._buckets[bucket].read(gradients, self._factor(weight))
+        gradient = self._buckets[bucket].read(self.gradients(bucket), self._factor(weight))
         if self._keeps_copies:
             self._copies[bucket] = gradient
-        elif may_sum_in_thread:
-            self._unsummed[bucket] = gradient
         return DeviceBody(codec.encode(gradient, self._steps, owned), codec.bits, self._side)
 
     def sum_shard(
-        self, bucket: int, blocks: range, addends: Sequence[Body], bits: float, weight: Weight
+        self,
+        bucket: int,
+        blocks: range,
+        addends: Sequence[Body],
+        bits: float,
+        weight: Weight,
+        aliases: Sequence[Tensor | None] = (),
     ) -> tuple[DeviceBody, Body | None]:
         """Adds the other machines' bodies of a shard to this machine's part, and encodes the sum.
 
         The weight is 0 if this machine's gradient does not count. Otherwise its body must be
-        complete.
+        complete. A thread that runs beside the script must pass the bucket's `aliases`.
 
         Returns:
             The body of the sum, and its copy on the host if that is complete already.
         """
         codec = self.codecs(bits)[bucket]
+        gradients = [grad if weight else None for grad in aliases or self.gradients(bucket)]
         # On the script's stream, the sum would wait for the rest of the backward pass.
         with self._side() if weight else nullcontext():
-            gradient = self._own_addend(bucket, weight)
+            gradient = self._copies.get(bucket) if weight else None
+            gradient = gradient or self._buckets[bucket].read(gradients, self._factor(weight))
             bodies = [self._on_device(body, codec) for body in addends]
             body = codec.encode_sum(gradient, self._steps, blocks, bodies)
             total = DeviceBody(body, codec.bits, self._side)
             return total, total.on_host()
-
-    def _own_addend(self, bucket: int, weight: Weight) -> BucketGradient:
-        encoded = self._unsummed.pop(bucket, None) or self._copies.get(bucket)
-        read = self._buckets[bucket].read
-        if not weight:
-            return read([None] * len(self._buckets[bucket].pieces), 0.0)
-        return encoded or read(self.gradients(bucket), self._factor(weight))
 
     def begin_writing(self, missing: Collection[int], counts: bool) -> None:
         """Prepares the gradients for the mean, once the exchange can no longer fail.
@@ -255,7 +251,6 @@ class GradientMean:
             counts: whether this machine's gradient is in the mean. If not, it is set to zeros.
         """
         self._side.join()  # An abandoned attempt may still be summing.
-        self._unsummed = {}
         self._steps += 1
         prepare_gradients(self.params, missing)
         grads = [p.grad for p in self.params if p.grad is not None]
@@ -330,7 +325,6 @@ class GradientMean:
 
     def skip(self) -> None:
         """Makes the gradients NaN, after an overflow on any machine. No residual changes."""
-        self._unsummed = {}
         self._side.join()
         prepare_gradients(self.params, ())
         for index, (bucket, tiling) in enumerate(zip(self._buckets, self._tilings, strict=True)):

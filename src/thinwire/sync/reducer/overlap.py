@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from threading import RLock
+from threading import Lock, RLock
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
@@ -109,13 +109,14 @@ class BackwardOverlap:
     """Tracks one backward pass at a time, using hooks on the parameters.
 
     Attributes:
-        lock: held by each hook. Each GPU has a thread of its own in a backward pass.
+        reduction_lock: held while a hook uses the reduction; see summing_thread.py.
     """
 
     def __init__(self) -> None:
         self._pass: _Pass | None = None
         self._hooks: WeakKeyDictionary[GradientMean, list[_BucketHooks]] = WeakKeyDictionary()
-        self.lock = RLock()  # A signal handler may interrupt a hook, and then take it.
+        self._lock = Lock()  # Each GPU has a thread of its own in a backward pass.
+        self.reduction_lock = RLock()  # A signal handler may interrupt a hook, and then take it.
 
     def pass_begins(self, reduction: Reduction, contribution: Contribution) -> None:
         """Starts to track a backward pass that is expected to be the last of its step."""
@@ -159,7 +160,7 @@ class BackwardOverlap:
         reduction, contribution, all_hooks = self._pass
         hooks = all_hooks[bucket]
         # The exchange raises the same FrameError later, outside the script's backward pass.
-        with self.lock, OWN_TIME, suppress(FrameError):
+        with self._lock, OWN_TIME, self.reduction_lock, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
             hooks.arrived.append(index)
             if hooks.is_complete and reduction.mean.is_final_after_pass(bucket):

@@ -32,6 +32,8 @@ from enum import IntEnum
 from math import isclose
 from typing import NamedTuple, Protocol
 
+from torch import Tensor
+
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import ALL_PINNED, Bytes
 from thinwire.errors import FrameError
@@ -148,6 +150,7 @@ class _SentBucket:
         gradient_versions: the gradients' versions when encoded; None if they cannot change.
         contribution: the weight of those gradients in the mean.
         body: the rounded gradient; None on a machine without a share.
+        aliases: the gradients, until a `SummingThread` or the script's thread has summed the shard.
         stage: what the bucket is waiting for.
         shard_sum: the body of the shard that this member owns, until that is sent.
         addends: the other members' bodies of that shard.
@@ -159,6 +162,7 @@ class _SentBucket:
     gradient_versions: object
     contribution: Contribution
     body: DeviceBody | None
+    aliases: Sequence[Tensor | None] = ()
     stage: _Stage = _Stage.ENCODING
     shard_sum: DeviceBody | None = None
     addends: Sequence[Body] = ()
@@ -234,6 +238,8 @@ class Reduction:
         sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(
             number, versions, contribution, body
         )
+        if may_change and self._machine in self._shards[bucket] and self.mean.is_on_host:
+            sent.aliases = self.mean.aliases(bucket)
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
@@ -374,6 +380,7 @@ class Reduction:
         if missing := self._everyone - received.keys():
             return missing
         sent.shard_sum, body = self._sum(bucket, sent, received)
+        sent.aliases = ()
         self._send_sum(sent, body)
         return missing
 
@@ -440,7 +447,7 @@ class Reduction:
         remote_shards = (received[m][:-1] for m in counted if m != self._machine)
         sent.addends = [Body.unpacked(data, len(blocks), self._code_bits) for data in remote_shards]
         weight = sent.contribution.factor if self._machine in counted else 0.0
-        return self.mean.sum_shard(bucket, blocks, sent.addends, self._bits, weight)
+        return self.mean.sum_shard(bucket, blocks, sent.addends, self._bits, weight, sent.aliases)
 
     def _apply(self, frames: Frames, loss_scale: float) -> Frames:
         counted = frames.counted

@@ -12,6 +12,7 @@ from threading import Event, RLock
 import torch
 
 from thinwire.base.log import LOG
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import REAL, Thread
 from thinwire.sync.reducer.reduction import Reduction
 
@@ -42,7 +43,7 @@ class SummingThread:
     def end(self) -> None:
         """Returns once the thread no longer uses the reduction."""
         if self._reduction is not None:
-            with self._lock:
+            with OWN_TIME, self._lock:
                 self._reduction = None
 
     def close(self) -> None:
