@@ -405,7 +405,8 @@ def test_a_stored_run_continues_with_the_steps_that_it_had(run) -> None:
     Path("train.py").write_text(CHOOSES_LOCAL_STEPS + SCRIPT.read_text())
     Path("held").touch()
     first = run.listen()
-    line_with("computed 24", first.stdout)
+    for _ in range(5):  # A run that is stopped within its first step has taken no kind of steps.
+        line_with("computed 24", first.stdout)
     assert "the run is stopped" in thinwire("stop")
     ended(first)
     Path("held").unlink()
