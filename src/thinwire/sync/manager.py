@@ -194,7 +194,7 @@ class Manager:
         if (reduction := group.begin_early(mean, self.member.bits)) is None:
             return
         self._overlap.pass_begins(reduction, contribution)
-        if reduction.owners and mean.is_on_host:
+        if reduction.owners and mean.has_cpu_params:
             group.mailbox.on_shard = self._summing.wake
             self._summing.begin(reduction)
 

@@ -142,7 +142,7 @@ class Timings:
         left = self.left.get(bits)
         if left is None:
             return estimate
-        # A group's first steps are slow at any width, and fewer dense bits cost no more than these.
+        # A width's first timing may include the group's warm-up, so it must not block a return.
         if left.times == 1 and bits < self.bits and not is_low_rank(bits):
             return min(left.cost, estimate)
         # A timing holds until another one costs the run little. Two more steps are then under way.

@@ -80,7 +80,7 @@ class GradientMean:
     Attributes:
         layout: see `GradientInfo`.
         device: where the residuals are, and the codecs run.
-        is_on_host: whether the tensors are on the CPU.
+        has_cpu_params: whether the tensors are on the CPU.
         shapes: the tensors as matrices.
         planned_bits: returns the bits per element that bodies really take at a low-rank width.
         residuals: for each tensor, the flat bfloat16 sum of what has not been sent yet.
@@ -107,7 +107,7 @@ class GradientMean:
         self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)], order)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the residual.
         self.device = host.CPU if on_host else codec_device(common_device(params[:1]))
-        self.is_on_host = all(p.is_cpu for p in params)
+        self.has_cpu_params = all(p.is_cpu for p in params)
         self.residuals = new_residuals([p.numel() for p in params], self.device)
         parts = partition_in_order(self.shapes, order, least, most)
         self._buckets = [Bucket(pieces, self.residuals, is_unbiased) for _, pieces in parts]

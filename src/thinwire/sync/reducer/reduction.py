@@ -238,7 +238,7 @@ class Reduction:
         sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(
             number, versions, contribution, body
         )
-        if may_change and self._machine in self._shards[bucket] and self.mean.is_on_host:
+        if may_change and self._machine in self._shards[bucket] and self.mean.has_cpu_params:
             sent.aliases = self.mean.aliases(bucket)
         self._scatter(bucket, sent)
 

@@ -31,7 +31,7 @@ class SummingThread:
         self._is_closed = False
 
     def begin(self, reduction: Reduction) -> None:
-        """Takes a reduction whose gradients are on the host."""
+        """Lets the thread advance a reduction until `end`. Its gradients must be on the CPU."""
         self._reduction = reduction
         self._thread = self._thread or REAL.start_thread(self._run, "thinwire-sum")
 
