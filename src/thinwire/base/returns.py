@@ -61,10 +61,11 @@ class ReturnWatch:
                 self.start()
 
     def _report(self, code: CodeType, offset: int, result: Any) -> Any:
-        own_frame = inspect.currentframe()
-        if get_ident() != self._thread or own_frame is None or own_frame.f_back is None:
+        # A variable for this call's own frame would form a cycle, which keeps the result alive.
+        frame = getattr(inspect.currentframe(), "f_back", None)
+        if get_ident() != self._thread or frame is None:
             return None
-        return None if self._observer(own_frame.f_back, result) else sys.monitoring.DISABLE
+        return None if self._observer(frame, result) else sys.monitoring.DISABLE
 
 
 def _stop_events() -> None:
