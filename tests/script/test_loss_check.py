@@ -2,6 +2,7 @@
 
 import copy
 import random
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn  # noqa: F401
 
 from tests.script.generated import COUPLED, LOSSES
 from tests.script.test_split_losses import EACH, PER_SAMPLE, SEPARATE, made
+from thinwire.script.join_mode.split.loss_check import check
 from thinwire.script.join_mode.split.loss_check.checks import RECORDED_PASSES, LossChecks
 
 
@@ -176,6 +178,43 @@ def test_autocast_changes_no_finding(checks, name, couples):
     model, batch = made(1, 24)
     with torch.autocast("cpu"):
         assert bool(step(checks, (INDEPENDENT | TOGETHER)[name], model, *batch)) == couples
+
+
+@pytest.mark.parametrize("name", [*INDEPENDENT, *(f"not {name}" for name in TOGETHER)])
+def test_projections_of_large_gradients_change_no_finding(checks, monkeypatch, name):
+    monkeypatch.setattr(check, "MAX_KEPT_ELEMENTS", 0)
+    monkeypatch.setattr(check, "PROJECTIONS", 2)
+    model, batch = made(1, 12)
+    text = INDEPENDENT.get(name) or TOGETHER[name.removeprefix("not ")]
+    assert bool(step(checks, text, model, *batch)) == (name not in INDEPENDENT)
+
+
+def test_the_check_keeps_neither_copies_of_large_outputs_nor_their_gradients(checks, monkeypatch):
+    monkeypatch.setattr(check, "MAX_KEPT_ELEMENTS", 0)
+    monkeypatch.setattr(check, "PROJECTIONS", 2)
+    large = []
+    alive = []
+
+    class Watched(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, out):
+            large.append(weakref.ref(out.untyped_storage()))
+            ctx.shape = out.shape
+            return out.sum(1)
+
+        @staticmethod
+        def backward(ctx, gradient):
+            # The first two are the script's own output and gradient.
+            alive.append(sum(each() is not None for each in large[2:]))
+            result = gradient[:, None].expand(ctx.shape).clone()
+            large.append(weakref.ref(result.untyped_storage()))
+            return result
+
+    model, batch = made(1, 8)
+    monkeypatch.setitem(globals(), "Watched", Watched)
+    assert step(checks, "Watched.apply(out).mean()", model, *batch) is None
+    assert len(alive) > 2
+    assert not any(alive)
 
 
 def test_a_loss_that_cannot_be_repeated_is_in_doubt(checks):

@@ -20,7 +20,9 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import GradientEdge, get_gradient_edge
 
+from thinwire.base import host
 from thinwire.base.private_apis.operations import outside_transforms
 from thinwire.script.join_mode.split.at_model.state import generators_of, seeded
 from thinwire.script.join_mode.split.loss_check.head import Head, Role, Value
@@ -43,6 +45,9 @@ TRIALS_OF_SMALL_HEAD = 12
 SMALL_HEAD = 1 << 18
 """A head with at most this many elements in its inputs gets more trials. One trial may miss a
 coupling that only selects samples, since the other values may select the same ones."""
+MAX_KEPT_ELEMENTS = 1 << 22
+PROJECTIONS = 4
+"""Of a gradient with more elements, this many random projections of the last dimension are kept."""
 OTHER_SIZES = (RuntimeError, IndexError, ValueError)
 """The errors of a head that has kept the size of a masked tensor as a constant."""
 
@@ -250,8 +255,11 @@ class _Repeats:
         with _isolated(self._head):
             copied = {**self._variations.rows, **self._compared}
             copies = {value: self._variations.varied_copy(value, changed, draw) for value in copied}
-            leaves = [copies[value].requires_grad_() for value in self._compared]
+            edges = [_begin_graph(copies[value]) for value in self._compared]
+            dtypes = [copies[value].dtype for value in self._compared]
+            shapes = [copies[value].shape for value in self._compared]
             loss = self._head.run(_inputs(self._head, copies), self._keeps_choices)
+            del copies  # The backward pass needs their memory.
             if loss.grad_fn is None:
                 return _Repeat({}, [])
             graph = LossGraph(loss)
@@ -260,17 +268,44 @@ class _Repeats:
             for term, own, whole in zip(graph.terms, divisors, whole_divisors, strict=False):
                 if own and whole and own != whole:
                     term.node.register_prehook(partial(_scale, own / whole))
-                    self._allow_for_rounding(leaves)
+                    self._allow_for_rounding(dtypes)
             if self._seed_of_loss is None:  # A scaler's factor might overflow the gradients.
                 self._seed_of_loss = 1 / loss.data.abs().nan_to_num(1, 1).clamp(min=1)
             grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
-            grads = grad(loss, leaves, self._seed_of_loss, materialize_grads=True)
-        return _Repeat(dict(zip(self._compared, grads, strict=True)), divisors)
+            grads = grad(loss, edges, self._seed_of_loss, allow_unused=True)
+            gradients = {
+                value: _condensed(torch.zeros(shape, device=value.device) if each is None else each)
+                for value, shape, each in zip(self._compared, shapes, grads, strict=True)
+            }
+        return _Repeat(gradients, divisors)
 
-    def _allow_for_rounding(self, tensors: Iterable[Tensor]) -> None:
-        """Widens the tolerance, since the gradients of these tensors get another factor."""
-        roundings = (2 * torch.finfo(tensor.dtype).eps for tensor in tensors)
+    def _allow_for_rounding(self, dtypes: Iterable[torch.dtype]) -> None:
+        """Widens the tolerance, since gradients of these types get another factor."""
+        roundings = (2 * torch.finfo(dtype).eps for dtype in dtypes)
         self._tolerance = max([self._tolerance, *roundings])
+
+
+def _begin_graph(tensor: Tensor) -> GradientEdge:
+    """Makes a tensor require a gradient. Unlike a leaf, it is not kept in memory by its graph."""
+    return get_gradient_edge(tensor.add_(tensor.new_zeros(()).requires_grad_()))
+
+
+def _condensed(gradient: Tensor) -> Tensor:
+    """Returns a gradient, or for a large one a few sums that change with any of its entries."""
+    if gradient.numel() <= MAX_KEPT_ELEMENTS or gradient.dim() < 2:
+        return gradient
+    *leading, columns = gradient.shape
+    if columns <= PROJECTIONS:
+        return gradient
+    generator = torch.Generator(host.CPU).manual_seed(0)
+    weights = torch.randn(
+        PROJECTIONS, columns, generator=generator, dtype=torch.float32, device=host.CPU
+    )
+    weights = weights.to(gradient.device)
+    # A matrix product might round to TensorFloat-32. Chunks keep the temporary tensors small.
+    chunks = gradient.reshape(-1, 1, columns).chunk(8 * PROJECTIONS)
+    sums = [(chunk.float().nan_to_num(0, 0, 0) * weights).sum(2) for chunk in chunks]
+    return torch.cat(sums).view(*leading, PROJECTIONS)
 
 
 def _inputs(head: Head, copies: Mapping[Value, Tensor]) -> dict[Value, Tensor]:
