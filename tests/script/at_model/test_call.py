@@ -91,13 +91,13 @@ class Machine:
         link.barrier.wait()
         return notes
 
-    def compare_generators(self, checksums):
-        assert set(checksums.values()) == {0}
+    def compare_generators(self, checksums, device):
+        assert all(each == [0] for each in checksums.values())
 
     def call(self, module, *args):
         shares = Shares(self.number, ROWS, ROWS[self.number], self.fraction, len(self.calls))
         layout = self._layouts[type(module)]
-        self.calls.append(SplitCall(module, module, Arguments(args, {}), layout, shares, self, 0))
+        self.calls.append(SplitCall(module, module, Arguments(args, {}), layout, shares, self, [0]))
         return self.calls[-1].run()
 
     def step(self, job):

@@ -145,25 +145,30 @@ def checksum_of_states() -> int:
     return zlib.crc32(b"%d" % hash(random.getstate()[1]), checksum)
 
 
-def saved_states() -> bytes:
-    """Returns the states of the host's generators, and that of the current GPU's."""
-    gpu_states = [rng.get_state().tolist() for rng in _current_gpu_generators()]
+def checksums_on(device: torch.device) -> list[int]:
+    """Returns `checksum_of_states`, and then that of the device's own generator, if any."""
+    gpu_states = (rng.get_state() for rng in _generators_on(device))
+    return [checksum_of_states(), *(zlib.crc32(_state_as_bytes(state)) for state in gpu_states)]
+
+
+def saved_states(device: torch.device) -> bytes:
+    """Returns the states of the host's generators, and that of the device's own."""
+    gpu_states = [rng.get_state().tolist() for rng in _generators_on(device)]
     return json.dumps([states_as_text(host_states()), gpu_states]).encode()
 
 
-def load_states(data: bytes | memoryview) -> None:
+def load_states(data: bytes | memoryview, device: torch.device) -> None:
     """Sets the generators to another machine's `saved_states`. Anything else changes nothing."""
     with suppress(ValueError, TypeError, RuntimeError):
         text, gpu_states = json.loads(bytes(data))
         if (states := states_in(text)) is not None:
             set_host_states(states)
-        for rng, state in zip(_current_gpu_generators(), gpu_states, strict=False):
+        for rng, state in zip(_generators_on(device), gpu_states, strict=False):
             rng.set_state(torch.tensor(state, dtype=torch.uint8, device="cpu"))
 
 
-def _current_gpu_generators() -> list[torch.Generator]:
-    generators = torch.cuda.default_generators
-    return [generators[torch.cuda.current_device()]] if generators else []
+def _generators_on(device: torch.device) -> list[torch.Generator]:
+    return [torch.cuda.default_generators[device.index]] if device.type == "cuda" else []
 
 
 def _gpu_generators() -> tuple[torch.Generator, ...]:

@@ -74,8 +74,10 @@ class Peers(Protocol):
     def swap(self, note: bytes) -> Mapping[int, Bytes]:
         """Sends a note, and returns those that the other machines have sent."""
 
-    def compare_generators(self, checksums: Mapping[int, int]) -> None:
-        """Is told the checksum of each machine's random generators before a call."""
+    def compare_generators(
+        self, checksums: Mapping[int, Sequence[int]], device: torch.device
+    ) -> None:
+        """Is told the checksums of each machine's random generators before a call on `device`."""
 
     def inside_call(self) -> AbstractContextManager[None]:
         """Returns a context in which no further call is split."""
@@ -94,7 +96,7 @@ class _NoteHead(NamedTuple):
     topic: Sequence[int]
     rows: Sequence[int]
     inputs: Sequence[Sequence[float]]
-    generators: int
+    generators: Sequence[int]
     scalars: Sequence[Any]
     dtype: str
 
@@ -109,7 +111,7 @@ class SplitCall:
         layout: how the outputs follow from their parts.
         shares: the rows of each machine.
         peers: the other machines.
-        generators: a checksum of this machine's random generators before the call.
+        generators: the checksums of this machine's random generators before the call.
 
     Attributes:
         has_same_inputs: False once a note has shown that another machine has another batch.
@@ -123,7 +125,7 @@ class SplitCall:
         layout: Layout,
         shares: Shares,
         peers: Peers,
-        generators: int,
+        generators: Sequence[int],
     ) -> None:
         self.shares = shares
         self.has_same_inputs = True
@@ -281,7 +283,7 @@ class SplitCall:
                 self.has_same_inputs = False
             elif head.topic == own.topic and tuple(head.rows) == shares.rows.get(machine):
                 notes[machine] = head, note[end:]
-        self._peers.compare_generators(checksums)
+        self._peers.compare_generators(checksums, self._device)
         return notes
 
     def _inputs(self) -> list[list[float]]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import zip_longest
 from threading import current_thread, main_thread
+
+import torch
 
 from thinwire.base.host import Bytes
 from thinwire.coordination.plans.step_sampler import StepSampler
@@ -38,15 +41,18 @@ class CallPeers:
         notes = self._other_parts.swap(note) if current_thread() is main_thread() else {}
         return {m: data for m, data in notes.items() if m != self._step_sampler.machine}
 
-    def compare_generators(self, checksums: Mapping[int, int]) -> None:
+    def compare_generators(
+        self, checksums: Mapping[int, Sequence[int]], device: torch.device
+    ) -> None:
         # All machines get the first one's random numbers, so that they draw the same batches.
-        if len(set(checksums.values())) < 2:
+        # A machine that computes on its CPU has no checksum of a GPU's generator.
+        if all(len({*column} - {None}) < 2 for column in zip_longest(*checksums.values())):
             return
         first = min(checksums)
         is_first = first == self._step_sampler.machine
-        states = self.swap(saved_states() if is_first else bytes(4))
+        states = self.swap(saved_states(device) if is_first else bytes(4))
         if first in states:
-            load_states(states[first])
+            load_states(states[first], device)
 
     @contextmanager
     def inside_call(self) -> Iterator[None]:

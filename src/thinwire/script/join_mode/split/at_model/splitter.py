@@ -30,7 +30,7 @@ from thinwire.script.join_mode.split.step import Step
 from thinwire.script.join_mode.split.ways import Split
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
-from thinwire.script.join_mode.watch.generators import checksum_of_states
+from thinwire.script.join_mode.watch.generators import checksums_on
 
 MIN_SHARE_OF_MODEL = 0.25
 """If a model cannot be split, its submodules with this share of its parameters are tried."""
@@ -167,7 +167,7 @@ class ModelSplit(Split):
                 shares = self._shares_of(arguments) if self.why_needed else None
                 if shares is None or self._calls is None:
                     return call(*args, **kwargs)
-                generators = checksum_of_states()
+                generators = checksums_on(next(module.parameters()).device)
                 split = SplitCall(module, call, arguments, layout, shares, self._peers, generators)
                 self._calls.split = [*self._calls.split[-MAX_CALLS:], split]
                 return split.run()
