@@ -2,11 +2,15 @@
 
 import copy
 import random
+import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
+from torch.utils.checkpoint import checkpoint
 
 from thinwire.script.join_mode.split.at_model.check import Kind, NotAdditive, check_call
 from thinwire.script.join_mode.split.at_model.rows import Arguments
@@ -103,3 +107,123 @@ def test_a_call_that_couples_its_rows_is_refused(head, reason):
         kinds_of(model)
     assert not model.counts.any()
     assert not hasattr(model, "features")
+
+
+def casting_inside(head):
+    def casting(model, h, y):
+        with torch.autocast("cpu", torch.bfloat16):
+            # Like a GPU's kernels, this rounds differently for each number of rows.
+            scaled = F.linear(h, torch.eye(4) * (1 + len(h) / 7))
+        return head(scaled.float() / (1 + len(h) / 7))
+
+    return casting
+
+
+def test_the_tolerance_is_that_of_the_operations_inside_the_call():
+    assert kinds_of(Model(casting_inside(lambda h: h))) == [Kind.ROWS]
+    with pytest.raises(NotAdditive, match="depend on the other samples"):
+        kinds_of(Model(casting_inside(lambda h: h - h.mean(0))))
+    with pytest.raises(NotAdditive, match="depend on the other samples"):
+        kinds_of(Model(lambda m, h, y: h + 0.02 * h.mean(0)))
+
+
+def test_gradients_that_nearly_cancel_may_keep_the_rounding_errors_of_their_parts():
+    def cancelling(model, h, y):
+        signs = torch.where(y == 0, 3.0, -1.0)
+        # The backward pass of each part is off by 0.01%.
+        bias = model.body[0].bias
+        bias = bias + 1e-4 * (len(h) % 2) * (bias - bias.detach())
+        return 1 + (signs[:, None] * bias + 1e-3 * h).mean()
+
+    model = Model(cancelling)
+    arguments = Arguments((torch.randn(8, 6), torch.arange(8) % 4), {})
+    assert check_call(model, model, arguments).kinds == [Kind.MEAN]
+
+
+def test_no_pass_stays_in_memory_through_an_object_that_it_returns_or_stores():
+    caches = []
+
+    def caching(model, h, y):
+        assert all(cache() is None for cache in caches)
+        model.cache = SimpleNamespace(keys=h)
+        caches.append(weakref.ref(h))
+        return h.sin(), model.cache
+
+    assert kinds_of(Model(caching)) == [Kind.ROWS, Kind.SAME]
+
+
+class Sequences(nn.Module):
+    """Returns a function of its layers and a sequence, which has time first."""
+
+    def __init__(self, head):
+        super().__init__()
+        self.lstm = nn.LSTM(6, 6, 2, dropout=0.5)
+        self.attention = nn.MultiheadAttention(6, 2, dropout=0.5)
+        self.head = head
+
+    def forward(self, x, y):
+        assert self.lstm.training  # cuDNN has no backward pass otherwise.
+        steps = self.lstm.bias_ih_l0[:3, None, None] + x
+        packed = pack_padded_sequence(steps, y % 3 + 1, enforce_sorted=False)
+        return self.head(self, steps, packed)
+
+
+def after_dropout(packed):
+    return pad_packed_sequence(packed._replace(data=F.dropout(packed.data)))[0][0]
+
+
+WITH_DROPOUT = {
+    "LSTM": lambda m, steps, packed: m.lstm(packed)[1][0][-1],
+    "functional": lambda m, steps, packed: after_dropout(packed),
+    "attention layer": lambda m, steps, packed: m.attention(steps, steps, steps)[0][0],
+    "attention function": lambda m, steps, packed: F.scaled_dot_product_attention(
+        *[steps.transpose(0, 1)] * 3, dropout_p=0.5
+    ),
+    "checkpoint": lambda m, steps, packed: checkpoint(F.dropout, steps[0], use_reentrant=False),
+}
+
+
+@pytest.mark.parametrize("name", WITH_DROPOUT)
+def test_dropout_neither_passes_for_a_coupling_nor_hides_one(name):
+    head = WITH_DROPOUT[name]
+    model = Sequences(head)
+    arguments = Arguments((torch.randn(ROWS, 6), torch.arange(ROWS) % 4), {})
+    assert check_call(model, model, arguments).is_random
+    with pytest.raises(NotAdditive, match="gradients of its parts"):
+        kinds_of(Sequences(lambda *inputs: normalizing_its_gradient(None, head(*inputs), None)))
+    with pytest.raises(NotAdditive, match="depend on the other samples"):
+        kinds_of(Sequences(lambda *inputs: (h := head(*inputs)) + 0.05 * h.roll(1, 0)))
+
+
+def compiled_to_fit(head, eager_rows=3):
+    """Returns a model that lacks the memory for more rows unless it is compiled."""
+
+    def limited(model, h, y):
+        if len(h) > eager_rows and not torch.compiler.is_compiling():
+            raise torch.OutOfMemoryError
+        return head(model, F.dropout(h), y)
+
+    torch.compiler.reset()
+    return torch.compile(Model(limited), backend="eager", fullgraph=True)
+
+
+def test_a_call_that_fits_only_if_compiled_passes_without_a_trace():
+    model = compiled_to_fit(lambda m, h, y: F.cross_entropy(h, y, ignore_index=1))
+    before = copy.deepcopy(model.state_dict())
+    layout = check_call(model, model, Arguments((torch.randn(ROWS, 6), torch.arange(ROWS) % 4), {}))
+    assert layout.kinds == [Kind.MEAN]
+    assert layout.form
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+def test_a_lack_of_memory_hides_no_coupling_that_needs_all_rows():
+    with pytest.raises(NotAdditive, match="depend on the other samples"):
+        kinds_of(compiled_to_fit(lambda m, h, y: h * (torch.arange(len(h)) < 10)[:, None]))
+
+
+def test_a_call_whose_gradients_never_fit_is_refused():
+    def failing(gradient):
+        raise torch.OutOfMemoryError
+
+    with pytest.raises(NotAdditive, match="more GPU memory"):
+        kinds_of(Model(lambda m, h, y: (h.register_hook(failing), h)[1]))

@@ -146,13 +146,31 @@ class WriteLog(TorchDispatchMode):
             )
             for argument in schema.arguments:
                 if argument.alias_info is not None and argument.alias_info.is_write:
-                    self._keep(flatten(values.get(argument.name))[0])
+                    self.keep(flatten(values.get(argument.name))[0])
         return func(*args, **kwargs)
 
-    def _keep(self, targets: Iterable[Any]) -> None:
+    def keep(self, targets: Iterable[Any]) -> None:
+        """Copies the logged tensors that share memory with `targets`, which are about to change."""
         for target in targets:
             for tensor in self._by_storage.pop(_storage_address(target), ()):
                 self.originals[id(tensor)] = tensor, tensor.data.clone()
+
+
+class DtypeLog(TorchDispatchMode):
+    """Records the types in which operations compute, after any cast by autocast.
+
+    Attributes:
+        dtypes: the types of all results so far.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.dtypes: set[torch.dtype] = set()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        self.dtypes.update(each.dtype for each in flatten(result)[0] if isinstance(each, Tensor))
+        return result
 
 
 def is_plain_tensor(value: Any) -> bool:

@@ -7,6 +7,10 @@ Backward passes cost the most, so those two parts divide only a sample of the ro
 Dropout and BatchNorm are switched off meanwhile. Any other randomness is measured by a second whole
 call, and allowed for. Since that noise could hide a coupling, a third whole call then has the first
 one's random numbers, and other samples beside those of one part.
+
+The passes run eagerly, so that their graphs can be read. That may need several times the memory of
+a compiled call. If the GPU runs out of it, the check begins again with fewer rows in each eager
+pass. The passes of all rows then run as the script's own call does.
 """
 
 from __future__ import annotations
@@ -14,17 +18,25 @@ from __future__ import annotations
 import inspect
 import math
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 
 from thinwire.base import host
-from thinwire.base.private_apis.module_calls import Call, flatten, forward_hooks, outside_write_logs
+from thinwire.base.private_apis.module_calls import (
+    Call,
+    DtypeLog,
+    flatten,
+    forward_hooks,
+    outside_write_logs,
+)
 from thinwire.base.private_apis.torch import eagerly
+from thinwire.script.join_mode.split.at_model.dropout import WithoutDropout
 from thinwire.script.join_mode.split.at_model.rows import Arguments, Positions, select
 from thinwire.script.join_mode.split.at_model.state import (
     Changes,
@@ -37,12 +49,16 @@ from thinwire.script.join_mode.split.modules import BATCH_NORMS
 from thinwire.script.join_mode.split.terms import LossGraph
 
 MIN_ROWS = 4
+MIN_EAGER_ROWS = 3
+"""The fewest rows that have two parts of unequal size."""
 GRADIENT_ROWS = 8
 """The number of rows whose gradients are compared."""
 TOLERANCE = 1e-3
 GPU_TOLERANCE = 0.02
 HALF_TOLERANCE = 0.1
 """The relative errors that float32 on a CPU, TensorFloat-32, and 16-bit floats can explain."""
+GRADIENT_SLACK = 3.0
+"""A gradient may have this many times the relative error of an output."""
 NOISE_FACTOR = 3.0
 """The parts may be this many times as far from the whole call as a second whole call is."""
 KEPT_COLUMNS = 2048
@@ -125,28 +141,39 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
     Raises:
         NotAdditive: the call cannot be split.
     """
-    rows = arguments.rows
-    if rows < MIN_ROWS:
+    if arguments.rows < MIN_ROWS:
         raise NotSeparable(f"gets no tensor with at least {MIN_ROWS} rows")
     for hook in (hook for each in module.modules() for hook in forward_hooks(each)):
         if getattr(hook, "__module__", "torch").partition(".")[0] not in HOOKS_OF_LIBRARIES:
             raise NotSeparable("has a forward hook, which would see only a part")
-    passes = _Passes(module, call, arguments)
+    eager_rows = arguments.rows
+    while True:
+        with suppress(torch.OutOfMemoryError), _without_noise(module):
+            return _check(module, call, arguments, eager_rows)
+        if eager_rows == MIN_EAGER_ROWS:
+            raise NotSeparable("needs more GPU memory for its check than is free")
+        eager_rows = max(eager_rows // 2, MIN_EAGER_ROWS)
+
+
+def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int) -> Layout:
+    """Implements `check_call`, with at most `eager_rows` rows in each eager pass."""
+    passes = _Passes(module, call, arguments, eager_rows)
+    rows = arguments.rows
     all_rows = tuple(range(rows))
+    count = min(GRADIENT_ROWS, eager_rows)
     # The rows are spread out, since a batch may be sorted.
-    sample = tuple(sorted({row * rows // GRADIENT_ROWS for row in range(GRADIENT_ROWS)}))
-    with _without_noise(module), eagerly():
-        comparison = passes.compare(all_rows, has_gradients=sample == all_rows)
-        kinds = comparison.kinds()
-        comparison.check_changes()
-        if passes.is_random:
-            among_others = passes.run(tuple(row - row % 3 for row in all_rows), seed=0)
-            comparison.check_first_part(among_others, kinds)
-        if sample != all_rows:
-            comparison = passes.compare(sample, has_gradients=True)
-        comparison.check_gradients(kinds)
-    # The layers that were switched off are random, too.
-    has_dropout = any(isinstance(each, DROPOUTS) for each in module.modules())
+    sample = tuple(row * rows // count for row in range(count))
+    # The sample is first, since only eager passes show what a call does to its module.
+    of_sample = passes.compare(sample, has_gradients=True)
+    comparison = of_sample if sample == all_rows else passes.compare(all_rows, has_gradients=False)
+    kinds = comparison.kinds()
+    comparison.check_changes()
+    if passes.is_random:
+        among_others = passes.run(tuple(row - row % 3 for row in all_rows), seed=0)
+        comparison.check_first_part(among_others, kinds)
+    of_sample.check_gradients(kinds)
+    # The dropout that was switched off is random, too.
+    has_dropout = passes.has_dropout or any(isinstance(m, DROPOUTS) for m in module.modules())
     form = passes.forms.pop() if len(passes.forms) == 1 else 0
     return Layout(kinds, passes.divisors, passes.is_random or has_dropout, form)
 
@@ -163,94 +190,176 @@ def _without_noise(module: nn.Module) -> Iterator[None]:
             layer.training = True
 
 
-def _tolerance(module: nn.Module, whole: _Pass) -> float:
+def _tolerance(module: nn.Module, dtypes: set[torch.dtype]) -> float:
+    """Returns the relative error that rounding explains, for a call that computes in `dtypes`."""
     if any(isinstance(m, BATCH_NORMS) and m.running_mean is None for m in module.modules()):
         return math.inf  # Such a layer cannot be switched off.
-    tensors = [*module.parameters(), *filter(torch.is_tensor, whole.outputs)]
-    device = tensors[0].device.type
-    is_half = any(tensor.dtype in (torch.float16, torch.bfloat16) for tensor in tensors)
-    if is_half or torch.is_autocast_enabled(device):
+    if not dtypes.isdisjoint((torch.float16, torch.bfloat16)):
         return HALF_TOLERANCE
-    return TOLERANCE if device == "cpu" else GPU_TOLERANCE
+    return TOLERANCE if next(module.parameters()).device.type == "cpu" else GPU_TOLERANCE
 
 
 class _Passes:
     """Runs a call on some of its rows.
 
+    Args:
+        module: the module that is called.
+        call: calls the module.
+        arguments: the whole arguments.
+        eager_rows: a pass with more rows than this is compiled if the script's call is.
+
     Attributes:
         is_random: whether a pass has used torch's generators.
         divisors: see `Layout`.
-        forms: the `loss_checksum` of each pass's outputs.
+        forms: the `loss_checksum` of each eager pass's outputs.
     """
 
-    def __init__(self, module: nn.Module, call: Call, arguments: Arguments) -> None:
+    def __init__(
+        self, module: nn.Module, call: Call, arguments: Arguments, eager_rows: int
+    ) -> None:
         self.is_random = False
         self.divisors: dict[int, LossDivisors] = {}
         self.forms: set[int] = set()
         self._module = module
         self._call = call
         self._arguments = arguments
+        self._eager_rows = eager_rows
         self._params = [p for p in module.parameters() if p.requires_grad]
         self._generators = generators_of(self._params[0].device)
+        self._without_dropout = WithoutDropout()
+        self._dtype_log = DtypeLog()
+        self._changed_names: set[str] = set()
+
+    @property
+    def has_dropout(self) -> bool:
+        """Whether a pass would have applied dropout."""
+        return self._without_dropout.has_dropout
 
     def compare(self, positions: Positions, has_gradients: bool) -> _Comparison:
-        """Runs the call on some rows, and on two parts of them."""
-        parts = positions[::3], tuple(row for n, row in enumerate(positions) if n % 3)
+        """Runs the call on some rows, and on at least two parts of them."""
+        thirds = positions[::3], tuple(row for n, row in enumerate(positions) if n % 3)
+        size = self._eager_rows
+        parts = [rows[n : n + size] for rows in thirds for n in range(0, len(rows), size)]
         whole = self.run(positions, 0, has_gradients)
         again = self.run(positions, 1, has_gradients) if self.is_random else whole
         results = [self.run(part, seed, has_gradients) for seed, part in enumerate(parts, 2)]
-        return _Comparison(whole, again, results, parts, _tolerance(self._module, whole))
+        tolerance = _tolerance(self._module, self._dtype_log.dtypes)
+        return _Comparison(whole, again, results, parts, tolerance)
 
     def run(self, positions: Positions, seed: int, has_gradients: bool = False) -> _Pass:
         try:
-            return self._run(positions, seed, has_gradients)
+            if len(positions) > self._eager_rows:
+                return self._run_as_script(positions, seed)
+            return self._run_eagerly(positions, seed, has_gradients)
+        except torch.OutOfMemoryError:
+            raise
         except Exception as error:
             raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
 
-    def _run(self, positions: Positions, seed: int, has_gradients: bool) -> _Pass:
+    def _run_eagerly(self, positions: Positions, seed: int, has_gradients: bool) -> _Pass:
         all_rows = self._arguments.rows
-        with seeded(self._generators, seed), without_trace(self._module) as changes:
-            states = [generator.get_state() for generator in self._generators]
-            result = self._arguments.apply(self._call, lambda t: select(t.detach(), positions))
-            pairs = zip(self._generators, states, strict=True)
-            self.is_random |= not all(each.get_state().equal(state) for each, state in pairs)
-            outputs = flatten(result)[0]
+        with ExitStack() as stack:
+            stack.enter_context(eagerly())
+            stack.enter_context(seeded(self._generators, seed))
+            changes = stack.enter_context(without_trace(self._module))
+            stack.enter_context(self._without_dropout)
+            # The log slows each operation down, and the first pass shows all types.
+            with nullcontext() if self._dtype_log.dtypes else self._dtype_log:
+                outputs = self._forward(lambda t: select(t.detach(), positions))
             scalars = {n: t for n, t in enumerate(outputs) if torch.is_tensor(t) and not t.dim()}
-            losses: dict[int, Any] = {n: t for n, t in scalars.items() if t.requires_grad}
+            losses = {n: t for n, t in scalars.items() if t.requires_grad}
             gradients = {}
             if has_gradients:
                 # A model that returns its loss is trained by it, and its other outputs may be huge.
-                losses = losses or {-1: sum(_projections(outputs, positions, all_rows))}
+                if not losses and (sums := [*_projections(outputs, positions, all_rows)]):
+                    losses = {-1: sum(sums[1:], sums[0])}
                 gradients = self._gradients(losses)
+        self._changed_names.update(changes)
         self.forms.add(loss_checksum(outputs))
         weights = {
             n: weight_of(self.divisors.setdefault(n, LossDivisors()), t, len(positions), all_rows)
             for n, t in scalars.items()
         }
-        shapes = [tuple(each.shape) if torch.is_tensor(each) else () for each in outputs]
-        return _Pass([*map(_sample_of_columns, outputs)], shapes, weights, gradients, changes)
+        return _new_pass(outputs, weights, gradients, changes)
 
-    def _gradients(self, losses: dict[int, Any]) -> dict[int, Tensor]:
-        grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
+    def _run_as_script(self, positions: Positions, seed: int) -> _Pass:
+        # Where it can, this pass has the script's strides and modes, and so its compiled code.
+        is_batch = positions == tuple(range(self._arguments.rows))
+        with ExitStack() as stack:
+            stack.enter_context(seeded(self._generators, seed))
+            changes = stack.enter_context(without_trace(self._module, self._changed_names))
+            if self.has_dropout:
+                stack.enter_context(self._without_dropout)
+            outputs = self._forward(_copy if is_batch else lambda t: select(t.detach(), positions))
+        return _new_pass(outputs, {}, {}, changes)
+
+    def _forward(self, rows_of: Callable[[Tensor], Tensor]) -> list[Any]:
+        """Makes the call, and returns the leaves of its outputs."""
+        states = [generator.get_state() for generator in self._generators]
+        result = self._arguments.apply(self._call, rows_of)
+        pairs = zip(self._generators, states, strict=True)
+        self.is_random |= not all(each.get_state().equal(state) for each, state in pairs)
+        return flatten(result)[0]
+
+    def _gradients(self, losses: dict[int, Tensor]) -> dict[int, Tensor]:
         samples = {}
-        # Reentrant checkpoints do not allow this. The outputs must then be evidence enough.
-        with suppress(RuntimeError, TypeError):
-            for index, loss in losses.items():
-                with outside_write_logs():
-                    # A sum times zero is the usual way to give unused parameters a gradient.
-                    LossGraph(loss).ignore_weights(up_to=0, of_sums=False)
-                grads = grad(loss, self._params, retain_graph=True, materialize_grads=True)
-                strided = (g.flatten()[:: g.numel() // GRADIENT_ENTRIES | 1] for g in grads)
-                samples[index] = torch.cat([each.float().to(loss.device) for each in strided])
+        for index, loss in losses.items():
+            try:
+                samples[index] = self._gradient(loss)
+            except torch.OutOfMemoryError:
+                raise
+            except RuntimeError:
+                # Reentrant checkpoints do not allow this. The outputs must then be evidence enough.
+                continue
         return samples
+
+    def _gradient(self, loss: Tensor) -> Tensor:
+        """Returns some entries of each parameter's gradient."""
+        with outside_write_logs():
+            # A sum times zero is the usual way to give unused parameters a gradient.
+            LossGraph(loss).ignore_weights(up_to=0, of_sums=False)
+        grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
+        # Given tensors, `grad` would suspend `WithoutDropout`, which a checkpoint needs to repeat
+        # its forward pass.
+        root, *edges = map(get_gradient_edge, [loss, *self._params])
+        grads = grad([root], edges, [torch.ones_like(loss)], retain_graph=True, allow_unused=True)
+        samples = []
+        for p, each in zip(self._params, grads, strict=True):
+            entries = p.new_zeros(()).expand(p.numel()) if each is None else each.flatten()
+            samples.append(entries[:: p.numel() // GRADIENT_ENTRIES | 1].float().to(loss.device))
+        return torch.cat(samples)
+
+
+def _copy(tensor: Tensor) -> Tensor:
+    """Returns a copy that a call may change in place, with the same strides if possible."""
+    if 0 in tensor.stride():
+        return tensor.detach().clone()
+    return tensor.new_empty_strided(tensor.shape, tensor.stride()).copy_(tensor.detach())
+
+
+def _new_pass(
+    outputs: Sequence[Any],
+    weights: dict[int, float],
+    gradients: dict[int, Tensor],
+    changes: Changes,
+) -> _Pass:
+    shapes = [tuple(each.shape) if torch.is_tensor(each) else () for each in outputs]
+    samples = [_sample_of_columns(_without_graph(each)) for each in outputs]
+    changes = {name: _without_graph(value) for name, value in changes.items()}
+    return _Pass(samples, shapes, weights, gradients, changes)
+
+
+def _without_graph(value: Any) -> Any:
+    """Returns a tensor or a number. Any other object is not compared, and may hold a graph."""
+    if torch.is_tensor(value):
+        return value.detach()
+    return value if isinstance(value, int | float) else None
 
 
 def _sample_of_columns(output: Any) -> Any:
-    if not torch.is_tensor(output):
+    if not torch.is_tensor(output) or output.dim() < 2:
         return output
-    if output.dim() < 2:
-        return output.detach()
-    rows = output.detach().flatten(1)
+    rows = output.flatten(1)
     return rows[:, :: rows.size(1) // KEPT_COLUMNS | 1].clone()
 
 
@@ -307,28 +416,36 @@ class _Comparison(NamedTuple):
         whole = self.whole.outputs[index]
         for kind in (Kind.MEAN, Kind.SUM):
             values = [result.outputs[index].float() for result in self.results]
-            if self._is_close(self._added(values, index, kind), whole, self.again.outputs[index]):
+            total = self._addends(values, index, kind).sum(0)
+            if self._is_close(total, whole, self.again.outputs[index]):
                 return kind
         raise NotAdditive("returns a loss that is no mean or sum over single samples")
 
-    def _added(self, values: Sequence[Tensor], index: int, kind: Kind) -> Any:
+    def _addends(self, values: Sequence[Tensor], index: int, kind: Kind) -> Tensor:
+        """Returns (parts, ...): what each part adds to the whole value of an output or gradient."""
         if kind is not Kind.MEAN:
-            return sum(values)
+            return torch.stack([*values])
         weights = [result.weights[index] for result in self.results]
-        terms = (weight * value for weight, value in zip(weights, values, strict=True) if weight)
-        return sum(terms, 0 * values[0].nan_to_num()) / (sum(weights) or 1)
+        total = sum(weights) or 1
+        # A part without any label has a loss of NaN, and a weight of 0.
+        pairs = zip(weights, values, strict=True)
+        return torch.stack(
+            [w / total * value if w else torch.zeros_like(value) for w, value in pairs]
+        )
 
     def check_first_part(self, among_others: _Pass, kinds: Sequence[Kind]) -> None:
-        """Compares the whole pass with one that has its random numbers, and its first part."""
+        """Compares the whole pass with one that has its random numbers, and every third row."""
+        rows = sum(map(len, self.parts))
+        shared_rows = tuple(range(0, rows, 3))
         for index, kind in enumerate(kinds):
             whole = self.whole.outputs[index]
             found = among_others.outputs[index]
             if not (self.whole.shapes[index] and whole.is_floating_point()):
                 continue
             if kind is Kind.ROWS and found.shape == whole.shape:
-                per_row = len(whole) // sum(map(len, self.parts))
-                whole = select(whole, self.parts[0], per_row)
-                found = select(found, self.parts[0], per_row)
+                per_row = len(whole) // rows
+                whole = select(whole, shared_rows, per_row)
+                found = select(found, shared_rows, per_row)
             if found.shape != whole.shape or not self._is_close(found, whole, whole):
                 raise NotAdditive(MIXES_ROWS)
 
@@ -339,8 +456,11 @@ class _Comparison(NamedTuple):
             if index < 0 and has_constant:
                 continue  # Its size may have passed for a number of rows.
             samples = [result.gradients[index] for result in self.results]
-            total = self._added(samples, index, Kind.ROWS if index < 0 else kinds[index])
-            if not self._is_close(total, whole, self.again.gradients[index], slack=3):
+            addends = self._addends(samples, index, Kind.ROWS if index < 0 else kinds[index])
+            # Rounding errors grow with the addends, which may nearly cancel in an untrained model.
+            largest = float(addends.norm(dim=1).max())
+            slack = GRADIENT_SLACK * max(1.0, largest / (float(whole.norm()) or math.inf))
+            if not self._is_close(addends.sum(0), whole, self.again.gradients[index], slack):
                 raise NotAdditive("has gradients of its parts that do not add up to the batch's")
 
     def check_changes(self) -> None:

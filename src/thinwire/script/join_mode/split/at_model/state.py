@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -18,8 +18,14 @@ Changes = dict[str, Any]
 
 
 @contextmanager
-def unchanged(module: nn.Module) -> Iterator[Changes]:
-    """Restores a module and its submodules after a block, and then fills in what had changed."""
+def unchanged(module: nn.Module, written: Collection[str] | None = None) -> Iterator[Changes]:
+    """Restores a module and its submodules after a block, and then fills in what had changed.
+
+    Args:
+        module: the module.
+        written: the names of all tensors that the block changes in place. By default each operation
+            is watched to find them, which compiled code does not allow.
+    """
     tables = [
         (f"{prefix}.".lstrip("."), table, {**table})
         for prefix, each in module.named_modules()
@@ -32,8 +38,9 @@ def unchanged(module: nn.Module) -> Iterator[Changes]:
     lists = {name: (value, [*value]) for name, value in values.items() if type(value) is list}
     changes: Changes = {}
     log = WriteLog(tensor for tensor, _ in tensors.values())
+    log.keep(values.get(name) for name in written or ())
     try:
-        with log:
+        with log if written is None else nullcontext():
             yield changes
     finally:
         for name, (tensor, data) in tensors.items():
@@ -76,11 +83,11 @@ def seeded(generators: Sequence[torch.Generator], seed: int) -> Iterator[None]:
 
 
 @contextmanager
-def without_trace(module: nn.Module) -> Iterator[Changes]:
+def without_trace(module: nn.Module, written: Collection[str] | None = None) -> Iterator[Changes]:
     """Like `unchanged`, and also restores the generators of Python, NumPy and torch's CPU."""
     states = host_states()
     try:
-        with unchanged(module) as changes:
+        with unchanged(module, written) as changes:
             yield changes
     finally:
         set_host_states(states)
