@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 
 import torch
 import triton
@@ -21,10 +21,11 @@ from thinwire.errors import ConfigError
 from thinwire.kernels import conventions
 from thinwire.kernels.triton_errors import summary
 
-# Triton infers the types inside a kernel; as annotations it accepts only its own names.
-type Number = tl.tensor
-type Pointer = tl.pointer_type
-type Aligned = tl.pointer_type
+# Triton infers the types inside a kernel. As annotations it accepts only its own classes, so no
+# kernel would compile with the aliases that a `type` statement makes.
+Number: TypeAlias = tl.tensor  # noqa: UP040
+Pointer: TypeAlias = tl.pointer_type  # noqa: UP040
+Aligned: TypeAlias = tl.pointer_type  # noqa: UP040
 """A pointer from which a kernel loads 16 bytes at a time if its address allows that."""
 
 BLOCK: tl.constexpr = tl.constexpr(conventions.BLOCK)
