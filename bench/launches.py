@@ -20,6 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from bench import stored_tables
 from thinwire import kernels
+from thinwire.base.graphs import Workspace
 from thinwire.kernels.gradient_format import BLOCK, body_bytes, sections_of
 from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
@@ -124,10 +125,9 @@ class _Device(TorchDispatchMode):
         size = body_bytes(BLOCK * pending.tiling.blocks, bits)
         return torch.empty(size, dtype=torch.uint8, device=META)
 
-    def gather_gradient(self, pending: PendingGradient) -> tuple[Tensor, Tensor]:
+    def gather_gradient(self, pending: PendingGradient, out: object) -> object:
         self.launches += KERNEL_LAUNCHES
-        blocks = pending.tiling.blocks
-        return torch.empty(BLOCK * blocks, device=META), torch.empty(blocks, device=META)
+        return out
 
     def apply_gradients(self, *arguments: object) -> None:
         self.launches += KERNEL_LAUNCHES
@@ -143,7 +143,7 @@ def count(shapes: Sequence[TensorShape], bits: float) -> Launches:
         bucket = Bucket(pieces, residuals, is_unbiased=True)
         codec: BucketCodec
         if is_low_rank(bits):
-            codec = LowRankCodec(bucket, budget)
+            codec = LowRankCodec(bucket, budget, Workspace(META))
         else:
             codec = DenseCodec(bucket, dense_tiling(bucket), int(bits))
         gradient = BucketGradient([None] * len(pieces))

@@ -48,11 +48,21 @@ def empty_cache() -> None:
     _cuda.empty_cache()
 
 
+def current_stream(device: torch.device) -> Any:
+    """Returns the stream on which this thread queues its work for a CUDA device."""
+    return _cuda.current_stream(device)
+
+
 def mark(device: torch.device, timed: bool = False) -> Any:
     """Returns an event that comes after all that this thread has queued on a device."""
     event = _cuda.Event(enable_timing=timed)
     event.record(_cuda.current_stream(device))
     return event
+
+
+def use_on_current_stream(tensor: Tensor) -> None:
+    """Keeps the stream that has made a tensor from reusing its memory before this one is done."""
+    tensor.record_stream(_cuda.current_stream(tensor.device))
 
 
 def in_own_thread(stream: Any) -> AbstractContextManager[Any]:
@@ -67,7 +77,7 @@ def in_own_thread(stream: Any) -> AbstractContextManager[Any]:
 
 
 @contextmanager
-def _on_stream(stream: Any) -> Iterator[None]:
+def on_stream(stream: Any) -> Iterator[None]:
     """Like `torch.cuda.stream`, but opens no CUDA context on the thread's current device.
 
     That context manager ends by selecting the earlier device's stream, which initializes the
@@ -86,12 +96,17 @@ class SideStream:
 
     def __call__(self) -> AbstractContextManager[Any]:
         """Returns a context for work whose inputs the device has already computed."""
-        return nullcontext() if self._stream is None else _on_stream(self._stream)
+        return nullcontext() if self._stream is None else on_stream(self._stream)
 
     def follow(self) -> None:
         """Lets the later work on this stream wait for all that the current stream has queued."""
         if self._stream is not None:
             self._stream.wait_stream(_cuda.current_stream(self._stream.device))
+
+    def wait_for(self, event: Any) -> None:
+        """Lets the later work on this stream wait for an event that `mark` has returned."""
+        if self._stream is not None:
+            self._stream.wait_event(event)
 
     def join(self) -> None:
         """Lets the current stream continue only after that work."""

@@ -42,7 +42,7 @@ from thinwire.kernels.conventions import (
 )
 from thinwire.kernels.fallback import cpu_fallback
 from thinwire.kernels.gradient_format import Sections
-from thinwire.kernels.gradient_tiles import MeanScaling, PendingGradient
+from thinwire.kernels.gradient_tiles import Gathered, MeanScaling, PendingGradient
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key, words_from
 from thinwire.kernels.triton_errors import summary
@@ -100,7 +100,7 @@ class Kernels:
         Tensor,
     ]
     encode_gradient: Callable[[PendingGradient, int, bool], Tensor]
-    gather_gradient: Callable[[PendingGradient], tuple[Tensor, Tensor]]
+    gather_gradient: Callable[[PendingGradient, Gathered | None], Gathered]
     apply_gradients: Callable[
         [PendingGradient, Sections | None, Sequence[Sections], int, MeanScaling], None
     ]
@@ -157,11 +157,12 @@ def _on_device(device: torch.device) -> dict[str, Callable[..., Any]]:
 
 
 @functools.cache
-def device_failure(device: torch.device) -> str:
+def device_failure(device: torch.device, only_gradients: bool = False) -> str:
     """Tests every operation on a device, once in a process.
 
     Args:
         device: a CUDA device.
+        only_gradients: tests only the gradient codec, which takes far less time to compile.
 
     Returns:
         What fails and what to do about it, or "" if all operations give the CPU's bits.
@@ -174,7 +175,12 @@ def device_failure(device: torch.device) -> str:
         return f"Triton fails: {summary(error)}"
     from thinwire.kernels import selfcheck  # Only programs with a GPU need it.
 
-    return selfcheck.fault(table, lambda tensor: tensor.to(device, copy=True))
+    check = selfcheck.gradient_fault if only_gradients else selfcheck.fault
+    return check(table, lambda tensor: tensor.to(device, copy=True))
+
+
+def _has_gpu_gradients(device: torch.device) -> bool:
+    return device.type == "cuda" and not device_failure(device, only_gradients=True)
 
 
 @functools.cache
@@ -235,6 +241,8 @@ def for_gradients(device: torch.device) -> Kernels:
     """
     if _open_choices and (chosen := _choice()):
         return _table(chosen, device)
+    if _has_gpu_gradients(device):
+        return _table("gpu", device)
     name = _default(device)
     is_plain = name != "gpu" and device.type == "cuda" and _has_plain_gradients(device)
     return _table("reference", host.CPU) if is_plain else _table(name, device)
@@ -255,6 +263,8 @@ def usable(device: torch.device) -> torch.device:
 
 def usable_for_gradients(device: torch.device) -> torch.device:
     """Like `usable`, for the gradient codec, which needs no Triton to stay on its device."""
+    if _choice() is None and _has_gpu_gradients(device):
+        return device
     return device if usable(device) == device or _has_plain_gradients(device) else host.CPU
 
 

@@ -47,6 +47,9 @@ def cpu_fallback(
         result = call(*(_to_cpu(x) for x in given))
         if operation in _ANSWERED_ON_CPU:
             return result
+        if operation == "gather_gradient" and any(given[1:]):
+            _write_back(given[1], result)
+            return given[1]
         if operation == "two_levels":
             return host.to_device(result[0], device), result[1]
         if isinstance(result, tuple):

@@ -36,6 +36,9 @@ MIN_DEPTH = 4
 Factor = float | Tensor
 """A number, or one float32 on the gradients' device, for which the host then need not wait."""
 
+Gathered = tuple[Tensor, Tensor]
+"""Two float32 vectors: u in the order of a body, and a peak for each block."""
+
 
 class Segment(NamedTuple):
     """Consecutive elements of a tensor, which form a matrix with rows of `columns` elements."""
@@ -165,6 +168,16 @@ def check_arguments(
     blocks = pending.tiling.blocks
     for sections in (*pending.addends, *bodies):
         _check(sections, (torch.uint8,), (blocks * BLOCK * bits // 8, form.SCALE_BYTES * blocks))
+
+
+def room_for_gathering(pending: PendingGradient, out: Gathered | None) -> Gathered:
+    """Checks the arguments of `gather_gradient`, and returns `out`, or else new tensors."""
+    check_arguments(pending, form.FLOAT_BITS)
+    blocks, device = pending.tiling.blocks, device_of(pending)
+    if out is None:
+        return host.scratch(BLOCK * blocks, device=device), host.empty(blocks, device=device)
+    _check(out, (torch.float32,), (BLOCK * blocks, blocks))
+    return out
 
 
 def _check(

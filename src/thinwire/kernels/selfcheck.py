@@ -11,7 +11,8 @@ trials follow, with all that the default's rounds use for groups of other length
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from itertools import product
 from typing import Any
 
 import torch
@@ -205,12 +206,13 @@ def variants() -> Iterator[tuple[str, Trial]]:
     packed = reference.pack(codes, 2)
     yield "pack of 2 bits", lambda table, to: table.pack(to(codes), 2)
     yield "unpack of 2 bits", lambda table, to: table.unpack(to(packed), len(codes), 2)
-    yield from _gradient_variants((16, 8, 3, 2))
+    yield from _gradient_variants()
 
 
-def _gradient_variants(widths: Sequence[int]) -> Iterator[tuple[str, Trial]]:
-    for bits in widths:
-        for operation, trial in _gradient_trials(vector(), bits, reference).items():
+def _gradient_variants() -> Iterator[tuple[str, Trial]]:
+    # A tensor of an odd length takes the kernels that read one element at a time.
+    for bits, v in product(form.BITS, (vector(), vector()[1:])):
+        for operation, trial in _gradient_trials(v, bits, reference).items():
             yield f"{operation} of {bits} bits", trial
 
 
@@ -254,7 +256,7 @@ def fault(
 
 def gradient_fault(table: Any, to: Send) -> str:
     """Like `fault`, for only the gradient codec's operations, at every width."""
-    return _first_fault(_gradient_variants(form.BITS), table, to, reference)
+    return _first_fault(_gradient_variants(), table, to, reference)
 
 
 def _first_fault(named: Iterable[tuple[str, Trial]], table: Any, to: Send, defined: Any) -> str:

@@ -46,8 +46,10 @@ def test_low_rank_factors_need_no_wait_a_buckets_memory_and_no_launch_per_layer(
     shallow, deep, dense = (found[name] for name in ("shallow", "deep", "dense"))
     assert deep["buckets"] <= shallow["buckets"] + 1  # Their buckets end at other tensors.
     assert deep["launches"] / deep["buckets"] < 1.01 * shallow["launches"] / shallow["buckets"]
+    assert deep["replays"] == 2 * deep["buckets"]
+    assert deep["launches"] <= 22 * deep["buckets"] + 19
     assert deep["synchronizations"] == 0
     assert deep["peak_bytes"] <= dense["peak_bytes"] + SCRATCH_BYTES * deep["largest_bucket"]
     assert deep["peak_bytes"] < 3 * deep["entries"]
-    assert dense["peak_bytes"] < 0.7 * dense["entries"]
+    assert dense["peak_bytes"] < 1.2 * dense["entries"]  # The bodies of both members.
     assert dense["launches"] <= 6 * dense["buckets"] + 19  # The guard against spikes takes 19.

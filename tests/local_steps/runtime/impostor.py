@@ -38,8 +38,10 @@ from thinwire.algorithm.exchange import outcome, sharded
 from thinwire.algorithm.serialization import device as bodies
 from thinwire.algorithm.serialization import update
 from thinwire.base import host, streams
+from thinwire.base.graphs import GraphCache
 from thinwire.kernels import cpu, fallback
 from thinwire.kernels.gpu import index, pending, support
+from thinwire.kernels.operands import Operands
 from thinwire.local_steps.simulate import lockstep
 from thinwire.sync.gradients import codec
 from thinwire.sync.gradients.placement import low_rank_failure
@@ -238,9 +240,10 @@ failure = functools.cache(kernels.device_failure.__wrapped__)
 
 
 def draw_on_the_host(patch: pytest.MonkeyPatch) -> None:
-    """Lets the low-rank codec make its generator, which torch without CUDA refuses."""
+    """Lets the low-rank codec make its generator and do without graphs, as torch has no CUDA."""
     draws = SimpleNamespace(**{**vars(torch), "Generator": lambda device: torch.Generator()})
     patch.setattr(codec, "torch", draws)
+    patch.setattr(GraphCache, "_graph_of", lambda *_: None)
 
 
 @contextmanager
@@ -259,10 +262,11 @@ def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[
                     module, "launch", launched if interpreted else count_launch, raising=False
                 )
         patch.setattr(pending, "address_of", lambda tensor: near(tensor).data_ptr())
+        patch.setattr(pending, "addresses_of", lambda each: Operands(map(near, each)).addresses)
         # What was found of a device that is not there holds for no impostor, nor the other way.
         is_checked = interpreted and selfcheck
         draw_on_the_host(patch)
-        patch.setattr(kernels, "device_failure", failure if is_checked else lambda device: "")
+        patch.setattr(kernels, "device_failure", failure if is_checked else lambda *_, **__: "")
         kernels._default.cache_clear()
         if not interpreted:
             take_results_from_the_cpu(patch)

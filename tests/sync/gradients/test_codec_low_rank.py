@@ -422,17 +422,21 @@ def test_a_batch_gives_each_stack_the_factors_that_it_gets_alone(
     u.view(stacks[0]).mul_(1e12)
     u.view(stacks[1])[0] = 0.0
     noise = torch.randn(64, 400, generator=draw)
-    monkeypatch.setattr(torch, "randn", lambda shape, **_: noise[: shape[0], : shape[1]])
+
+    def noise_of(stacks):
+        rank, columns = max(s.kept for s in stacks), max(s.shape.columns for s in stacks)
+        return noise[:rank, :columns].flatten()
+
     monkeypatch.setattr(tiles, "cpu_has_bfloat16", lambda: has_bfloat16)
     batch = tiles.FactoredTiles(stacks)
     numbers = torch.zeros(BLOCK * batch.blocks)
-    batch.encode(u, numbers, draw)
+    batch.encode(u, numbers, noise_of(stacks))
     decoded = batch.decode(numbers[None].clone())
     parts = numbers.split([BLOCK * stack.blocks for stack in stacks])
     for stack, part, (found,) in zip(stacks, parts, decoded, strict=True):
         alone = tiles.FactoredTiles([stack])
         expected = torch.zeros_like(part)
-        alone.encode(u, expected, draw)
+        alone.encode(u, expected, noise_of([stack]))
         assert (part - expected).norm() < (0.03 if has_bfloat16 else 1e-4) * expected.norm()
         # A machine that forms other batches must decode a body to the same bits.
         ((factors,),) = alone.decode(part[None].clone())

@@ -66,9 +66,11 @@ from thinwire.kernels.gradient_tiles import (
     START,
     STRIDE,
     TENSOR,
+    Gathered,
     MeanScaling,
     PendingGradient,
     check_arguments,
+    room_for_gathering,
     with_sent,
 )
 from thinwire.kernels.operands import Operands
@@ -620,10 +622,9 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
     return body
 
 
-def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
+def gather_gradient(pending: PendingGradient, out: Gathered | None = None) -> Gathered:
     """Agrees bit for bit with `reference.gather_gradient`."""
-    check_arguments(pending, FLOAT_BITS)
-    u, peaks = host.scratch(BLOCK * pending.tiling.blocks), host.empty(pending.tiling.blocks)
+    u, peaks = room_for_gathering(pending, out)
     _Call(pending).run(_gather_tiles, u.numpy(), peaks.numpy())
     return u, peaks
 

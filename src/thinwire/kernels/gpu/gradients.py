@@ -1,7 +1,8 @@
 """The gradient codec in Triton: one launch to encode, and one to apply. The host never waits.
 
 Each program works on one tile. Tensors and bodies are passed in a table of addresses, so one launch
-serves any number of them. Bodies are read and written byte by byte, since one may begin anywhere.
+serves any number of them. Each kernel has two variants. The `ALIGNED` one reads and writes several
+elements of a tensor at once, and the other one serves tensors of any address and length.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 import triton.language as tl
 from torch import Tensor
@@ -17,20 +19,31 @@ from thinwire.base import host
 from thinwire.kernels import conventions, gradient_tiles
 from thinwire.kernels import gradient_format as form
 from thinwire.kernels.gpu import pending as places
-from thinwire.kernels.gpu.support import Number, Pointer, kernel, launch
+from thinwire.kernels.gpu.support import Aligned, Number, Pointer, kernel, launch, only_if
 from thinwire.kernels.gradient_format import Sections
 from thinwire.kernels.gradient_tiles import (
     Factor,
+    Gathered,
     MeanScaling,
     PendingGradient,
     check_arguments,
     device_of,
+    room_for_gathering,
     with_sent,
 )
+from thinwire.kernels.operands import Operands
 
-WARPS = 16
-"""With that many, each thread holds 8 elements of a tile, and all its values fit in registers."""
+WARPS = 8
+"""With that many, each thread holds 16 elements of a tile, and all its values fit in registers."""
 
+ALIGNMENT = 16
+"""A thread reads and writes several elements at once if their address is a multiple of this."""
+
+_ALIGNMENT: tl.constexpr = tl.constexpr(ALIGNMENT)
+_VECTOR: tl.constexpr = tl.constexpr(4)
+_OCTAVE: tl.constexpr = tl.constexpr(form.OCTAVE)
+_THIRD: tl.constexpr = tl.constexpr(0x2AAAAB)
+"""The mantissa of 4 / 3."""
 _ROWS: tl.constexpr = tl.constexpr(form.TILE_BLOCKS)
 _BLOCK: tl.constexpr = tl.constexpr(form.BLOCK)
 _MAGNITUDE: tl.constexpr = tl.constexpr(conventions.MAGNITUDE)
@@ -38,6 +51,7 @@ _ONE: tl.constexpr = tl.constexpr(form.ONE)
 _EXPONENT: tl.constexpr = tl.constexpr(form.EXPONENT)
 _SUM_UNIT: tl.constexpr = tl.constexpr(form.SUM_OCTAVES * form.OCTAVE)
 _TINY: tl.constexpr = tl.constexpr(form.TINY)
+_TINY_FLOAT: tl.constexpr = tl.constexpr(2.0 ** ((form.TINY - form.ONE) // form.OCTAVE))
 _HUGE: tl.constexpr = tl.constexpr(form.HUGE)
 _OVERFLOW: tl.constexpr = tl.constexpr(form.OVERFLOW)
 _MOST_SCALE: tl.constexpr = tl.constexpr(form.MOST_SCALE)
@@ -73,6 +87,8 @@ _KIND: tl.constexpr = tl.constexpr(1)
 _RESIDUAL: tl.constexpr = tl.constexpr(2)
 _LENGTH: tl.constexpr = tl.constexpr(3)
 _OF_TENSOR: tl.constexpr = tl.constexpr(4)
+_MULTIPLES = np.array([ALIGNMENT, 1, ALIGNMENT, _VECTOR.value])
+"""A launch is `ALIGNED` if the entries of each tensor are multiples of these."""
 _FLOAT32: tl.constexpr = tl.constexpr(places.KINDS[torch.float32])
 _BFLOAT16: tl.constexpr = tl.constexpr(places.KINDS[torch.bfloat16])
 
@@ -94,7 +110,7 @@ def _magnitudes(x: Number) -> Number:
 
 @kernel
 def _flushed(x: Number) -> Number:
-    return tl.where(_magnitudes(x) < _TINY, 0.0, x)
+    return tl.where(tl.abs(x) < _TINY_FLOAT, 0.0, x)
 
 
 @kernel
@@ -125,54 +141,69 @@ def _number(entry: Pointer, otherwise: Number) -> Number:
 
 
 @kernel
-def _locate(tiles: Pointer, table: Pointer) -> tuple[Number, Number, Number, Number, Number]:
-    """Returns this program's row of `tiles`, its tensor's entries, its elements and two masks."""
-    tile = tiles + tl.program_id(0).to(tl.int64) * _COLUMNS
-    tensor = table + _TENSORS + _OF_TENSOR * tl.load(tile + _TENSOR)
-    row = tl.arange(0, _ROWS)[:, None]
-    i = tl.load(tile + _START) + row * tl.load(tile + _STRIDE) + tl.arange(0, _BLOCK)[None, :]
-    exists = row < tl.load(tile + _BLOCKS)
-    return tile, tensor, i, exists, exists & (i < tl.load(tensor + _LENGTH))
+def _lanes() -> Number:
+    """Returns (1, BLOCK). The hint gives each thread the same lanes in memory of any type."""
+    return tl.max_contiguous(tl.arange(0, _BLOCK), _VECTOR)[None, :]
 
 
 @kernel
-def _read_bfloat16(address: Number, i: Number, inside: Number) -> Number:
-    is_read = tl.where(address != 0, inside, False)
-    words = tl.load(address.to(tl.pointer_type(tl.uint16)) + i, mask=is_read, other=0)
+def _locate(
+    tiles: Pointer, table: Pointer, ALIGNED: tl.constexpr
+) -> tuple[Number, Number, Number, Number, Number]:
+    """Returns this program's row of `tiles`, its tensor's entries, its elements and two masks."""
+    tile = tiles + tl.program_id(0).to(tl.int64) * _COLUMNS
+    tensor = table + _TENSORS + _OF_TENSOR * tl.load(tile + _TENSOR)
+    row = tl.arange(0, _ROWS)
+    exists = row < tl.load(tile + _BLOCKS)
+    starts = tl.multiple_of(tl.load(tile + _START) + row * tl.load(tile + _STRIDE), _BLOCK)
+    counts = tl.minimum(tl.load(tensor + _LENGTH) - starts, _BLOCK).to(tl.int32)
+    counts = tl.where(exists, counts, 0)
+    if ALIGNED:
+        counts = tl.multiple_of(counts, _VECTOR)
+    return tile, tensor, starts[:, None] + _lanes(), exists, _lanes() < counts[:, None]
+
+
+@kernel
+def _pointer(address: Number, dtype: tl.constexpr, ALIGNED: tl.constexpr = True) -> Pointer:
+    pointer = address.to(tl.pointer_type(dtype))
+    if ALIGNED:
+        pointer = tl.multiple_of(pointer, _ALIGNMENT)
+    return pointer
+
+
+@kernel
+def _read(
+    address: Number, dtype: tl.constexpr, i: Number, inside: Number, ALIGNED: tl.constexpr
+) -> Number:
+    mask = only_if(address != 0, inside)
+    return tl.load(_pointer(address, dtype, ALIGNED) + i, mask=mask, other=0)
+
+
+@kernel
+def _from_bfloat16(words: Number) -> Number:
     return _as_float(words.to(tl.int32) << 16)
 
 
 @kernel
-def _write_bfloat16(address: Number, i: Number, inside: Number, x: Number) -> None:
+def _to_bfloat16(x: Number) -> Number:
     # Rounded by hand, since not all devices can round to bfloat16. A GPU's NaN would carry over.
     words = _as_bits(x) + 0x7FFF + (_as_bits(x) >> 16 & 1) >> 16
-    words = tl.where(_magnitudes(x) > _EXPONENT, _NAN_WORD, words)
-    tl.store(address.to(tl.pointer_type(tl.uint16)) + i, words.to(tl.uint16), mask=inside)
-
-
-@kernel
-def _byte(place: Pointer, mask: Number) -> Number:
-    return tl.load(place, mask=mask, other=0).to(tl.int32)
-
-
-@kernel
-def _put_word(place: Pointer, word: Number, mask: Number) -> None:
-    tl.store(place, (word & 255).to(tl.uint8), mask=mask)
-    tl.store(place + 1, (word >> 8 & 255).to(tl.uint8), mask=mask)
+    return tl.where(_magnitudes(x) > _EXPONENT, _NAN_WORD, words).to(tl.uint16)
 
 
 @kernel
 def _plane(place: Pointer, exists: Number, BITS: tl.constexpr) -> Number:
     """Returns codes of up to 8 bits, given the address of each block's bytes."""
     WIDTH: tl.constexpr = _BLOCK * BITS // 8
-    lane = tl.arange(0, _BLOCK)[None, :]
-    return _byte(place + lane % WIDTH, exists) >> lane // WIDTH * BITS & (1 << BITS) - 1
+    offsets = tl.max_contiguous(tl.multiple_of(_lanes() & WIDTH - 1, [1, _VECTOR]), [1, _VECTOR])
+    packed = tl.load(place + offsets, mask=exists, other=0).to(tl.int32)
+    return packed >> _lanes() // WIDTH * BITS & (1 << BITS) - 1
 
 
 @kernel
 def _put_plane(place: Pointer, codes: Number, exists: Number, BITS: tl.constexpr) -> None:
     WIDTH: tl.constexpr = _BLOCK * BITS // 8
-    shifted = codes << tl.arange(0, _BLOCK)[None, :] // WIDTH * BITS
+    shifted = codes << _lanes() // WIDTH * BITS
     packed = tl.sum(tl.reshape(shifted, [_ROWS, 8 // BITS, WIDTH]), 1)
     tl.store(place + tl.arange(0, WIDTH)[None, :], packed.to(tl.uint8), mask=exists)
 
@@ -183,51 +214,66 @@ def _weight(code: Number) -> Number:
 
 
 @kernel
+def _inverse_weight(code: Number) -> Number:
+    """Returns 1 / `_weight(code)`, correctly rounded, without a division."""
+    return _as_float((code >> 1) * _OCTAVE + (code & 1) * _THIRD + _ONE)
+
+
+@kernel
 def _decode(
-    body: Pointer, tile: Pointer, exists: Number, inside: Number, knee: Number, BITS: tl.constexpr
+    body: Pointer, tile: Pointer, exists: Number, knee: Number, BITS: tl.constexpr
 ) -> Number:
     """Decodes a tile. `body` points to the addresses of its codes and its scales."""
     first = tl.load(tile + _FIRST)
-    row, lane = tl.arange(0, _ROWS)[:, None], tl.arange(0, _BLOCK)[None, :]
-    scales = tl.load(body + 1).to(tl.pointer_type(tl.uint8)) + 4 * first
-    word = _byte(scales + 4 * row, exists) | _byte(scales + 4 * row + 1, exists) << 8
+    row = tl.arange(0, _ROWS)
+    scales = tl.load(body + 1).to(tl.pointer_type(tl.int32)) + first
+    words = tl.load(scales + row, mask=exists, other=0)[:, None]
+    start = tl.load(body) + first * (_BLOCK * BITS // 8)
     if BITS == _FLOAT_BITS:
-        numbers = tl.load(body).to(tl.pointer_type(tl.float32)) + first * _BLOCK
-        decoded = tl.load(numbers + (row * _BLOCK + lane), mask=inside & (word != 0), other=0.0)
+        numbers = _pointer(start, tl.float32) + row[:, None] * _BLOCK
+        decoded = tl.load(numbers + _lanes(), mask=words << 16 != 0, other=0.0)
     else:
-        place = tl.load(body).to(tl.pointer_type(tl.uint8)) + (first + row) * (_BLOCK * BITS // 8)
+        place = _pointer(start, tl.uint8) + row[:, None] * (_BLOCK * BITS // 8)
+        mask = exists[:, None]
         if BITS == 16:
-            codes = _byte(place + 2 * lane, exists) | _byte(place + 2 * lane + 1, exists) << 8
+            wide = _pointer(start, tl.uint16) + row[:, None] * _BLOCK
+            codes = tl.load(wide + _lanes(), mask=mask, other=0).to(tl.int32)
         elif BITS == 3:
-            codes = _plane(place, exists, 2) | _plane(place + _BLOCK // 4, exists, 1) << 2
+            codes = _plane(place, mask, 2) | _plane(place + _BLOCK // 4, mask, 1) << 2
         else:
-            codes = _plane(place, exists, BITS)
+            codes = _plane(place, mask, BITS)
         codes -= 1 << BITS - 1
+        # Either each block or each lane has weights. The other weight is 1, and both are exact.
         shift = tl.load(tile + _SHIFT).to(tl.int32)
-        index = tl.where(shift == _QUARTER_SHIFT, 4 * row, 0) + (lane >> shift)
-        pair = _byte(scales + ((index & -4) + 2 + (index >> 1 & 1)), exists)
-        step = _weight(pair >> 4 * (index & 1) & 15) * _as_float(word << 16)
-        decoded = tl.where(inside, (2 * codes - _between(codes, knee)).to(tl.float32) * step, 0.0)
+        has_quarters = shift == _QUARTER_SHIFT
+        of_quarters = tl.where(has_quarters, words >> 16, 0) >> 4 * (_lanes() >> _QUARTER_SHIFT)
+        lane = tl.arange(0, _BLOCK)
+        of_lanes = tl.load(scales + (lane >> 2 >> shift)) >> 16 + 4 * (lane >> shift & 3)
+        step = _weight(of_quarters & 15) * _as_float(words << 16)
+        step *= _weight(tl.where(has_quarters, 0, of_lanes & 15))[None, :]
+        decoded = (2 * codes - _between(codes, knee)).to(tl.float32) * step
     return decoded
 
 
 @kernel
-def _fresh(
+def _terms(
     table: Pointer, tile: Pointer, tensor: Pointer, i: Number, exists: Number, inside: Number,
     factor: Number, addends_at: Number, addends: Number, knee: Number, BITS: tl.constexpr,
-) -> Number:  # fmt: skip
+    ALIGNED: tl.constexpr,
+) -> tuple[Number, Number]:  # fmt: skip
+    """Returns the fresh gradient with its addends, and the residual."""
+    residual = _read(tl.load(tensor + _RESIDUAL), tl.uint16, i, inside, ALIGNED)
     address, kind = tl.load(tensor + _GRADIENT), tl.load(tensor + _KIND)
     if kind == _FLOAT32:
-        x = tl.load(address.to(tl.pointer_type(tl.float32)) + i, mask=inside, other=0.0)
-    elif kind == _BFLOAT16:
-        x = _read_bfloat16(address, i, inside)
+        x = _read(address, tl.float32, i, inside, ALIGNED)
     else:
-        half = tl.load(address.to(tl.pointer_type(tl.float16)) + i, mask=inside, other=0.0)
-        x = half.to(tl.float32)
-    x = tl.where(inside, x * _number(table + _FACTOR, factor), 0.0)
+        words = _read(address, tl.uint16, i, inside, ALIGNED)
+        half = words.to(tl.float16, bitcast=True).to(tl.float32)
+        x = tl.where(kind == _BFLOAT16, _from_bfloat16(words), half)
+    x *= _number(table + _FACTOR, factor)
     for addend in range(addends):
-        x += _decode(table + addends_at + 2 * addend, tile, exists, inside, knee, BITS)
-    return _flushed(x)
+        x += _decode(table + addends_at + 2 * addend, tile, exists, knee, BITS)
+    return _flushed(tl.where(inside, x, 0.0)), _from_bfloat16(residual)
 
 
 @kernel
@@ -251,7 +297,7 @@ def _weighted(u: Number, largest: Number, shift: Number) -> tuple[Number, Number
         quarters = tl.reshape(_magnitudes(u), [_ROWS, 4, _BLOCK // 4])
         codes = _code(largest, tl.max(quarters, 2))
         word = tl.sum(codes << 4 * tl.arange(0, 4)[None, :], 1, keep_dims=True)
-        inverses = tl.broadcast_to(_inverse(_weight(codes))[:, :, None], quarters.shape)
+        inverses = tl.broadcast_to(_inverse_weight(codes)[:, :, None], quarters.shape)
         x = u * tl.reshape(inverses, [_ROWS, _BLOCK])
     else:
         unit = _as_float(-(tl.maximum(largest, _TINY) & _EXPONENT) + _ONE + _ONE + _SUM_UNIT)
@@ -264,7 +310,7 @@ def _weighted(u: Number, largest: Number, shift: Number) -> tuple[Number, Number
         index = lane >> shift
         is_carried = (index << shift == lane) & (index >> 2 == row)
         word = tl.sum(tl.where(is_carried, lane_codes << 4 * (index & 3), 0), 1, keep_dims=True)
-        x = u * _inverse(_weight(lane_codes))
+        x = u * _inverse_weight(lane_codes)
     return x, word
 
 
@@ -294,81 +340,84 @@ def _quantize(
 @kernel
 def _encode_gradient(
     tiles: Pointer, table: Pointer, factor: Number, addends_at: Number, addends: Number,
-    body: Pointer, scales: Pointer, per_top: Number, knee: Number, stretch: Number,
-    BITS: tl.constexpr,
+    body: Aligned, scales_at: Number, per_top: Number, knee: Number, stretch: Number,
+    BITS: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
-    tile, tensor, i, exists, inside = _locate(tiles, table)
-    fresh = _fresh(table, tile, tensor, i, exists, inside, factor, addends_at, addends, knee, BITS)
-    u = _flushed(fresh + _read_bfloat16(tl.load(tensor + _RESIDUAL), i, inside))
-    u = tl.where(_magnitudes(fresh) > 0, u, 0.0)
+    tile, tensor, i, exists, inside = _locate(tiles, table, ALIGNED)
+    fresh, residual = _terms(
+        table, tile, tensor, i, exists, inside, factor, addends_at, addends, knee, BITS, ALIGNED
+    )
+    u = tl.where(fresh == 0, 0.0, _flushed(fresh + residual))
     largest = tl.max(_magnitudes(u), 1, keep_dims=True)
     is_finite = largest < _HUGE
     shift = tl.load(tile + _SHIFT).to(tl.int32)
     x, carried = _weighted(tl.where(is_finite, u, 0.0), tl.where(is_finite, largest, 0), shift)
     codes, word = _quantize(x, per_top, knee, stretch, BITS)
     word = tl.where(is_finite & ((word & _SCALE_MAGNITUDE) <= _MOST_SCALE), word, _OVERFLOW)
-    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS)[:, None]
-    place = body + block * (_BLOCK * BITS // 8)
+    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS)
+    mask = exists[:, None]
+    place = body + block[:, None] * (_BLOCK * BITS // 8)
     if BITS == 16:
-        _put_word(place + 2 * tl.arange(0, _BLOCK)[None, :], codes, exists)
+        wide = body.to(tl.pointer_type(tl.uint16)) + block[:, None] * _BLOCK
+        tl.store(wide + _lanes(), codes.to(tl.uint16), mask=mask)
     elif BITS == 3:
-        _put_plane(place, codes & 3, exists, 2)
-        _put_plane(place + _BLOCK // 4, codes >> 2, exists, 1)
+        _put_plane(place, codes & 3, mask, 2)
+        _put_plane(place + _BLOCK // 4, codes >> 2, mask, 1)
     else:
-        _put_plane(place, codes, exists, BITS)
-    _put_word(scales + 4 * block, word, exists)
-    _put_word(scales + 4 * block + 2, carried, exists)
+        _put_plane(place, codes, mask, BITS)
+    scales = body.to(tl.pointer_type(tl.int32)) + scales_at
+    tl.store(scales + block, tl.reshape(word | carried << 16, [_ROWS]), mask=exists)
 
 
 @kernel
 def _gather_gradient(
     tiles: Pointer, table: Pointer, factor: Number, addends_at: Number, addends: Number,
-    out: Pointer, peaks: Pointer,
+    out: Aligned, peaks: Pointer, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
-    tile, tensor, i, exists, inside = _locate(tiles, table)
-    fresh = _fresh(
-        table, tile, tensor, i, exists, inside, factor, addends_at, addends, 0, _FLOAT_BITS
+    tile, tensor, i, exists, inside = _locate(tiles, table, ALIGNED)
+    fresh, residual = _terms(
+        table, tile, tensor, i, exists, inside, factor, addends_at, addends, 0, _FLOAT_BITS, ALIGNED
     )
-    u = _flushed(fresh + _read_bfloat16(tl.load(tensor + _RESIDUAL), i, inside))
-    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS)[:, None]
-    tl.store(out + block * _BLOCK + tl.arange(0, _BLOCK)[None, :], u, mask=exists)
-    tl.store(peaks + block, _as_float(tl.max(_magnitudes(fresh), 1, keep_dims=True)), mask=exists)
+    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS)
+    mask = exists[:, None]
+    tl.store(out + block[:, None] * _BLOCK + _lanes(), _flushed(fresh + residual), mask=mask)
+    tl.store(peaks + block, _as_float(tl.max(_magnitudes(fresh), 1)), mask=exists)
 
 
 @kernel
 def _apply_gradients(
     tiles: Pointer, table: Pointer, factor: Number, addends_at: Number, addends: Number,
-    bodies: Number, count: Number, sent: Number, knee: Number, mean_factor: Number,
-    loss_scale: Number, BITS: tl.constexpr,
+    count: Number, sent: Number, knee: Number, mean_factor: Number,
+    loss_scale: Number, BITS: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
-    tile, tensor, i, exists, inside = _locate(tiles, table)
+    tile, tensor, i, exists, inside = _locate(tiles, table, ALIGNED)
     gradient, residual = tl.load(tensor + _GRADIENT), tl.load(tensor + _RESIDUAL)
     if gradient != 0:
         flags = tl.load(table + _SKIP)
         flag = flags.to(tl.pointer_type(tl.uint8)) + tl.load(tile + _TENSOR)
         total = tl.zeros([_ROWS, _BLOCK], tl.float32)
-        if _byte(flag, flags != 0) == 0:
-            for body in range(bodies):
-                entry = table + addends_at + 2 * (addends + body)
-                decoded = _decode(entry, tile, exists, inside, knee, BITS)
-                total = tl.where(body < count, total + decoded, total)
-                if (body == sent) & (residual != 0):
-                    u = _fresh(
-                        table, tile, tensor, i, exists, inside, factor, addends_at, addends, knee,
-                        BITS,
-                    )  # fmt: skip
-                    u += _read_bfloat16(residual, i, inside)
-                    # No thread may overwrite an element before all that hold it have read it.
-                    tl.debug_barrier()
-                    _write_bfloat16(residual, i, inside, _flushed(u - decoded))
+        if tl.load(flag, mask=flags != 0, other=0) == 0:
+            bodies = table + addends_at + 2 * addends
+            if (sent >= 0) & (residual != 0):
+                fresh, old = _terms(
+                    table, tile, tensor, i, exists, inside, factor, addends_at, addends, knee, BITS,
+                    ALIGNED,
+                )  # fmt: skip
+                error = fresh + old - _decode(bodies + 2 * sent, tile, exists, knee, BITS)
+                # No thread may overwrite an element before all that hold it have read it.
+                tl.debug_barrier()
+                new = _to_bfloat16(_flushed(error))
+                tl.store(_pointer(residual, tl.uint16, ALIGNED) + i, new, mask=inside)
+            for body in range(count):
+                total += _decode(bodies + 2 * body, tile, exists, knee, BITS)
         mean = _flushed(total * mean_factor) * _number(table + _LOSS_SCALE, loss_scale)
         kind = tl.load(tensor + _KIND)
         if kind == _FLOAT32:
-            tl.store(gradient.to(tl.pointer_type(tl.float32)) + i, mean, mask=inside)
-        elif kind == _BFLOAT16:
-            _write_bfloat16(gradient, i, inside, mean)
+            tl.store(_pointer(gradient, tl.float32, ALIGNED) + i, mean, mask=inside)
         else:
-            tl.store(gradient.to(tl.pointer_type(tl.float16)) + i, mean.to(tl.float16), mask=inside)
+            half = mean.to(tl.float16).to(tl.uint16, bitcast=True)
+            words = tl.where(kind == _BFLOAT16, _to_bfloat16(mean), half)
+            tl.store(_pointer(gradient, tl.uint16, ALIGNED) + i, words, mask=inside)
 
 
 def _launch(
@@ -380,24 +429,36 @@ def _launch(
     **constants: int,
 ) -> None:
     """Sends the table of addresses to the device, and runs a program for each tile."""
-    loss_scale, skip = (None, None) if scaling is None else scaling[1:]
-    entries = [_address(pending.factor), _address(loss_scale), _address(skip)]
-    for gradient, residual, length in zip(
-        pending.gradients, pending.residuals, pending.tiling.lengths, strict=True
-    ):
-        kind = places.KINDS[torch.bfloat16 if gradient is None else gradient.dtype]
-        entries += _address(gradient), kind, _address(residual), length
-    addends_at = len(entries)
-    entries += [_address(section) for body in (*pending.addends, *bodies) for section in body]
     device = device_of(pending)
+    loss_scale, skip = (None, None) if scaling is None else scaling[1:]
+    sections = [_aligned(section) for body in (*pending.addends, *bodies) for section in body]
+    numbers = [each if isinstance(each, Tensor) else None for each in (pending.factor, loss_scale)]
+    gradients = Operands.of(pending.gradients)
+    tensors = np.empty((len(gradients), _OF_TENSOR.value), np.int64)
+    tensors[:, _GRADIENT.value] = places.addresses_of(gradients)
+    tensors[:, _KIND.value] = _kinds(gradients)
+    tensors[:, _RESIDUAL.value] = places.addresses_of(Operands.of(pending.residuals))
+    tensors[:, _LENGTH.value] = pending.tiling.lengths
+    shared = places.addresses_of(Operands([*numbers, skip, *sections]))
+    entries = np.concatenate([shared[: _TENSORS.value], tensors.ravel(), shared[_TENSORS.value :]])
+    table = host.to_device(torch.from_numpy(entries), device)
     tiles = host.constant(pending.tiling.table, device)
-    table = host.to_device(host.ints(entries), device)
-    shared = tiles, table, _value(pending.factor), addends_at, len(pending.addends)
-    launch(function, len(tiles), *shared, *arguments, warps=WARPS, **constants)
+    addends_at = _TENSORS.value + tensors.size
+    common = tiles, table, _value(pending.factor), addends_at, len(pending.addends)
+    constants["ALIGNED"] = not (tensors % _MULTIPLES).any()
+    launch(function, len(tiles), *common, *arguments, warps=WARPS, **constants)
 
 
-def _address(tensor: Factor | None) -> int:
-    return places.address_of(tensor) if isinstance(tensor, Tensor) else 0
+def _aligned(section: Tensor) -> Tensor:
+    """Returns a section of a body, or a copy if its address is no multiple of `ALIGNMENT`."""
+    return section.clone() if section.data_ptr() % ALIGNMENT else section
+
+
+def _kinds(gradients: Operands) -> int | list[int]:
+    """Returns the kind of each gradient's dtype, or the one that they all have."""
+    if len(gradients.dtypes) == 1:
+        return places.KINDS[next(iter(gradients.dtypes))]
+    return [0 if each is None else places.KINDS[each.dtype] for each in gradients]
 
 
 def _value(factor: Factor) -> float:
@@ -411,16 +472,15 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
     size = form.body_bytes(form.BLOCK * pending.tiling.blocks, bits)
     body = host.empty(size, torch.uint8, device_of(pending))
     rounding = form.per_top(bits), form.LEVELS[bits].knee, form.max_stretch(is_unbiased)
-    arguments = *form.sections_of(body, bits), *rounding
+    scales_at = size // form.SCALE_BYTES - pending.tiling.blocks
+    arguments = body, scales_at, *rounding
     _launch(_encode_gradient, pending, arguments, BITS=bits)
     return body
 
 
-def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
+def gather_gradient(pending: PendingGradient, out: Gathered | None = None) -> Gathered:
     """Agrees bit for bit with `reference.gather_gradient`."""
-    check_arguments(pending, form.FLOAT_BITS)
-    blocks, device = pending.tiling.blocks, device_of(pending)
-    u, peaks = host.empty(form.BLOCK * blocks, device=device), host.empty(blocks, device=device)
+    u, peaks = room_for_gathering(pending, out)
     _launch(_gather_gradient, pending, (u, peaks))
     return u, peaks
 
@@ -436,5 +496,5 @@ def apply_gradients(
     decoded, sent_index = with_sent(bodies, sent)
     check_arguments(pending, bits, decoded, scaling.skip)
     factors = float(scaling.factor), _value(scaling.loss_scale)
-    arguments = len(decoded), len(bodies), sent_index, form.LEVELS[bits].knee, *factors
+    arguments = len(bodies), sent_index, form.LEVELS[bits].knee, *factors
     _launch(_apply_gradients, pending, arguments, decoded, scaling, BITS=bits)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+import numpy as np
 import torch
 import triton.language as tl
 
@@ -25,6 +26,7 @@ from thinwire.kernels.gpu.support import (
     launch,
     pieces,
 )
+from thinwire.kernels.operands import Operands
 
 KINDS = {dtype: kind for kind, dtype in enumerate(conventions.PARAM_DTYPES)}
 _FLOAT32: tl.constexpr = tl.constexpr(0)
@@ -71,6 +73,11 @@ def _table(starts: torch.Tensor, where: tuple[tuple[int, int], ...]) -> torch.Te
 def address_of(tensor: torch.Tensor) -> int:
     """Returns the address of a tensor's first element in its device's memory."""
     return tensor.data_ptr()
+
+
+def addresses_of(tensors: Operands) -> np.ndarray:
+    """Like `address_of`, for each of some tensors; 0 for None."""
+    return tensors.addresses
 
 
 def whole_pieces(places: Places) -> torch.Tensor:

@@ -44,11 +44,13 @@ from thinwire.kernels.gradient_tiles import (
     STRIDE,
     TENSOR,
     Factor,
+    Gathered,
     MeanScaling,
     PendingGradient,
     Tiling,
     check_arguments,
     device_of,
+    room_for_gathering,
 )
 
 TILES_AT_ONCE = 32
@@ -84,14 +86,12 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
     return body
 
 
-def gather_gradient(pending: PendingGradient) -> tuple[Tensor, Tensor]:
+def gather_gradient(pending: PendingGradient, out: Gathered | None = None) -> Gathered:
     """Returns fresh + residual in the order of a body, and the largest |fresh| of each block.
 
-    Both are float32 vectors. The addends, if any, have `FLOAT_BITS`.
+    Both are written into `out`, if that is given. The addends, if any, have `FLOAT_BITS`.
     """
-    check_arguments(pending, form.FLOAT_BITS)
-    blocks, device = pending.tiling.blocks, device_of(pending)
-    u, peaks = host.empty(BLOCK * blocks, device=device), host.empty(blocks, device=device)
+    u, peaks = room_for_gathering(pending, out)
     for tiles in _tiles(pending):
         fresh = _fresh(pending, tiles, form.FLOAT_BITS)
         tiles.rows(u).copy_(_flushed(fresh + tiles.read(pending.residuals)))

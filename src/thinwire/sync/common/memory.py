@@ -25,15 +25,13 @@ from thinwire.sync.gradients.layout import TensorShape
 from thinwire.sync.gradients.partition import MAX_BUCKET, split_into_buckets
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.scales import needs_unbiased_scale
-from thinwire.sync.reducer import early_decoder
 from thinwire.sync.reducer.mean import GradientMean
-from thinwire.sync.reducer.reduction import MAX_MEMBERS_SWAPPING_FACTORS
 
 BYTES_PER_PARAMETER = 2 + 2.1
 """The bytes of a residual, and of this machine's own bodies at the widest width."""
-SCRATCH_BYTES = 12
-"""The bytes for each element of one bucket: two float32 copies and factors, at a low-rank width.
-A third member's copy fits in what such a width saves on the bodies."""
+SCRATCH_BYTES = 18
+"""The bytes for each element of one bucket at a low-rank width: two float32 copies, and the
+temporaries of CUDA graphs. A third member's copy fits in what such a width saves on the bodies."""
 FIRST_STEP_COPIES = 3
 """Adam's first step allocates this many copies of the weights: two of state, and one temporary."""
 
@@ -56,8 +54,7 @@ def needed_bytes(params: Sequence[Tensor]) -> int:
     sizes = [shape.entries for shape in shapes]
     buckets = (sum(sizes[index] for index in bucket) for bucket in split_into_buckets(shapes))
     scratch = SCRATCH_BYTES * min(MAX_BUCKET, max(buckets))
-    decoded = min(early_decoder.MAX_ENTRIES, MAX_MEMBERS_SWAPPING_FACTORS * sum(sizes))
-    return int(BYTES_PER_PARAMETER * sum(sizes)) + scratch + 4 * decoded
+    return int(BYTES_PER_PARAMETER * sum(sizes)) + scratch
 
 
 class MeanPlacement:

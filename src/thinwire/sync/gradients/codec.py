@@ -23,7 +23,7 @@ Differs: it compresses gradients before the optimizer, and scales their rows and
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import NamedTuple
 
@@ -32,6 +32,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.base.graphs import GraphCache, Workspace
 from thinwire.kernels.gradient_format import (
     BLOCK,
     FLOAT_BITS,
@@ -41,6 +42,7 @@ from thinwire.kernels.gradient_format import (
     sections_of,
 )
 from thinwire.kernels.gradient_tiles import (
+    Gathered,
     MeanScaling,
     PendingGradient,
     Segment,
@@ -49,7 +51,14 @@ from thinwire.kernels.gradient_tiles import (
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.layout import BucketLayout, Budget, Stack
 from thinwire.sync.gradients.scales import MIN_UNBIASED_BITS
-from thinwire.sync.gradients.tiles import Compressor, DecodedTiles, MatrixCopy, compressors_of
+from thinwire.sync.gradients.tiles import (
+    MatrixCopy,
+    add_tiles,
+    compressors_of,
+    encode_tiles,
+    write_sums,
+    write_tiles,
+)
 from thinwire.sync.gradients.widths import FACTOR_BITS
 
 MAX_CACHED_PARTS = 8
@@ -167,20 +176,24 @@ class DenseCodec:
 class LowRankCodec:
     """Sends a bucket's matrices as low-rank factors. See `DenseCodec` for the methods.
 
-    A call needs a float32 copy of the matrices for each body, and frees those before it returns.
+    A call needs a float32 copy of the matrices for each body. On a GPU, those copies stay in the
+    workspace, and the operations on them are replayed from CUDA graphs.
 
     Args:
         bucket: holds the residuals.
         budget: decides how each tensor is sent.
+        workspace: on the bucket's device. The codecs of all buckets should share one.
     """
 
     bits = FACTOR_BITS
 
-    def __init__(self, bucket: Bucket, budget: Budget) -> None:
+    def __init__(self, bucket: Bucket, budget: Budget, workspace: Workspace) -> None:
         shapes = [piece.shape for piece in bucket.pieces]
         # The pieces that are rounded element by element come first in a bucket.
         rounded = sum(map(budget.is_dense, shapes))
         self._bucket = bucket
+        self._workspace = workspace
+        self._graphs = GraphCache(bucket.device)
         self._layout = BucketLayout.of(shapes, budget)
         self._dense = DenseCodec(bucket, dense_tiling(bucket, rounded), FACTOR_BITS)
         segments = [Segment(index, 0, shape.entries) for index, shape in enumerate(shapes)]
@@ -235,16 +248,16 @@ class LowRankCodec:
 
         Args:
             bodies: the bodies of some machines.
-            out: (bodies, decoded_entries) float32 for the matrices; by default it is allocated.
+            out: (bodies, decoded_entries) float32 for the matrices. On a GPU, the results are valid
+                only until the workspace is used again.
         """
         dense, tiles = self._split(bodies, self._dense.blocks)
-        if not self._layout.stacks:
+        if not (bodies and self._layout.stacks):
             return [DecodedBody(each, None) for each in dense]
-        copies = [self._new_matrices(None if out is None else out[n]) for n in range(len(bodies))]
-        with self._in_float32():
-            for by_body in self._decode_tiles(tiles, self._layout.stacks):
-                for decoded, matrices in zip(by_body, copies, strict=True):
-                    decoded.write(matrices)
+        copies = [
+            self._new_matrices(n, None if out is None else out[n]) for n in range(len(bodies))
+        ]
+        self._run(write_tiles, self._layout.stacks, self._read(tiles, self._layout.stacks), copies)
         return [DecodedBody(*pair) for pair in zip(dense, copies, strict=True)]
 
     def apply_decoded(
@@ -273,20 +286,12 @@ class LowRankCodec:
             self._dense.apply_sum(gradient, dense_total, dense_own, scaling)
         if not self._layout.stacks:
             return
-        sums = self._new_matrices()
-        sent = self._new_matrices()
+        sums = self._new_matrices(0)
+        sent = self._new_matrices(1)
         _, own_tiles = self._split([] if own.body is None else [own.body], self._dense.blocks)
-        if own.body is None:
-            sent.numbers.zero_()
-        by_stack = self._decode_tiles([tile_total, *own_tiles], self._layout.stacks)
-        with self._in_float32():
-            for decoded_total, *decoded_own in by_stack:
-                decoded_total.write(sums)
-                if decoded_own and decoded_total.stack not in shard.stacks:
-                    decoded_own[0].write(sent)
+        numbers = self._read([tile_total, *own_tiles], self._layout.stacks)
+        self._run(write_sums, self._layout.stacks, numbers, sums, sent, shard.stacks)
         # An owner has sent the sum, less what the others have contributed to it.
-        for stack in shard.stacks:
-            sent.copy_stack(sums, stack)
         self._add(tile_addends, shard.stacks, sent, -1)
         self._apply_matrices(gradient, sent, [sums], scaling)
 
@@ -301,13 +306,14 @@ class LowRankCodec:
         device = self._bucket.device
         gather = kernels.for_gradients(device).gather_gradient
         first, tiling = self._window(range(stacks[0].start // BLOCK, blocks_of(stacks[-1].stop)))
-        u = MatrixCopy(*gather(_pending(self._bucket, tiling, gradient)), BLOCK * first)
+        room = self._room_for_matrices(0, tiling.blocks)
+        u = MatrixCopy(*gather(_pending(self._bucket, tiling, gradient), room), BLOCK * first)
         self._add(addends, stacks, u, 1)
-        numbers = host.zeros(BLOCK * sum(stack.blocks for stack in stacks), device)
-        random = torch.Generator(device).manual_seed(step)
-        with self._in_float32():
-            for compressor, part in self._by_compressor(stacks, numbers):
-                compressor.encode(u, part, random)
+        noise_entries = sum(each.noise_entries for each in self._compressors(stacks))
+        noise = self._workspace.buffer("noise", noise_entries)
+        noise.normal_(generator=torch.Generator(device).manual_seed(step))
+        numbers = self._workspace.buffer("numbers", BLOCK * self._numbers(stacks).blocks)
+        self._run(encode_tiles, stacks, u, noise, numbers)
         pending = PendingGradient(self._numbers(stacks), [numbers], [None])
         return _encode(self._bucket, pending, FACTOR_BITS)
 
@@ -315,16 +321,21 @@ class LowRankCodec:
         self, bodies: Sequence[Sections], stacks: Sequence[Stack], u: MatrixCopy, sign: int
     ) -> None:
         """Adds the tiles of some bodies to `u`, or subtracts them."""
-        with self._in_float32():
-            for by_body in self._decode_tiles(bodies, stacks):
-                for decoded in by_body:
-                    decoded.add(u, sign)
+        if bodies and stacks:
+            self._run(add_tiles, stacks, self._read(bodies, stacks), u, sign)
 
-    def _new_matrices(self, out: Tensor | None = None) -> MatrixCopy:
-        """Returns room for a decoded body, in `out` if that is given."""
-        blocks, device = self._matrices.blocks, self._bucket.device
-        numbers = host.scratch(self.decoded_entries, device=device) if out is None else out
-        return MatrixCopy(numbers, host.empty(blocks, torch.int32, device).fill_(1))
+    def _room_for_matrices(self, index: int, blocks: int) -> Gathered:
+        """Returns the workspace's copy with this index: its elements, and a number per block."""
+        numbers = self._workspace.buffer(("matrices", index), BLOCK * blocks)
+        return numbers, self._workspace.buffer(("blocks", index), blocks)
+
+    def _new_matrices(self, index: int, out: Tensor | None = None) -> MatrixCopy:
+        """Returns room for a decoded body: in `out`, or in the workspace's copy with this index."""
+        blocks = self._matrices.blocks
+        if out is not None:
+            return MatrixCopy(out, host.empty(blocks, torch.int32, out.device))
+        numbers, by_block = self._room_for_matrices(index, blocks)
+        return MatrixCopy(numbers, by_block.view(torch.int32))
 
     def _apply_matrices(
         self,
@@ -345,34 +356,25 @@ class LowRankCodec:
         summed = [bodies[id(term)] for term in terms]
         apply(pending, bodies.get(id(sent)), summed, FLOAT_BITS, scaling)
 
-    def _decode_tiles(
-        self, bodies: Sequence[Sections], stacks: Sequence[Stack]
-    ) -> Iterator[list[DecodedTiles]]:
-        """Yields, for each stack, what each body holds of it.
-
-        All bodies share the operations, which saves launches.
-        """
-        if not (bodies and stacks):
-            return
-        device = self._bucket.device
+    def _read(self, bodies: Sequence[Sections], stacks: Sequence[Stack]) -> Tensor:
+        """Returns (bodies, n): the numbers that each body holds of some stacks."""
         tiling = self._numbers(stacks)
-        numbers = host.empty(len(bodies) * BLOCK * tiling.blocks, device=device)
+        numbers = self._workspace.buffer("numbers", len(bodies) * BLOCK * tiling.blocks)
         by_body = numbers.view(len(bodies), -1)
-        apply = kernels.for_gradients(device).apply_gradients
+        apply = kernels.for_gradients(self._bucket.device).apply_gradients
         for body, out in zip(bodies, by_body, strict=True):
             # Applied to a scratch gradient, a body gives its numbers.
             scratch = PendingGradient(tiling, [out], [None])
             apply(scratch, None, [body], FACTOR_BITS, MeanScaling(1.0))
-        for compressor, part in self._by_compressor(stacks, by_body):
-            yield from compressor.decode(part)
+        return by_body
 
-    def _by_compressor(
-        self, stacks: Sequence[Stack], numbers: Tensor
-    ) -> Iterator[tuple[Compressor, Tensor]]:
-        """Pairs each compressor of some stacks with its part of their numbers' last axis."""
-        compressors = self._compressors(stacks)
-        parts = numbers.split_with_sizes([BLOCK * each.blocks for each in compressors], -1)
-        return zip(compressors, parts, strict=True)
+    def _run(
+        self, function: Callable[..., None], stacks: Sequence[Stack], *arguments: object
+    ) -> None:
+        """Runs a function of tiles.py with the compressors of some stacks."""
+        # Autocast may surround a backward pass, and would round the products.
+        with torch.autocast(self._bucket.device.type, enabled=False):
+            self._graphs.run(function, self._compressors(stacks), *arguments)
 
     def _split(
         self, bodies: Sequence[Sections], dense_blocks: int
@@ -382,10 +384,6 @@ class LowRankCodec:
             [body.part(FACTOR_BITS, range(dense_blocks)) for body in bodies],
             [body.part(FACTOR_BITS, range(dense_blocks, self.blocks)) for body in bodies],
         )
-
-    def _in_float32(self) -> torch.autocast:
-        """Disables autocast, which may surround a backward pass and would round the products."""
-        return torch.autocast(self._bucket.device.type, enabled=False)
 
 
 BucketCodec = DenseCodec | LowRankCodec

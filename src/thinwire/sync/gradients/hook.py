@@ -30,6 +30,7 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.base import host
+from thinwire.base.graphs import Workspace
 from thinwire.base.private_apis.torch import (
     ignored_by_ddp,
     is_capturing,
@@ -163,10 +164,11 @@ class GradientHookState:
         self._budget = Budget.of([self._shapes[name] for name in self._reduced], min(1, self._bits))
         self._steps = 0
         self._spikes = SpikeGuard()
-        # These three attributes are set in the first step.
+        # These four attributes are set in the first step.
         self._takes_turns = False  # Whether each collective must end before the next begins.
         self._groups = RankGroups(None, None)
         self._side = SideStream(host.CPU)
+        self._workspace = Workspace(host.CPU)
         # The state of the current step.
         self._sent: list[_SentBucket] = []
         self._stages: list[Iterator[None]] = []
@@ -348,7 +350,7 @@ class GradientHookState:
             # In its first step, DDP may put the whole model into one bucket.
             for _, pieces in partition(shapes, least=MAX_BUCKET, most=MAX_BUCKET):
                 part = Bucket(pieces, residuals, self._is_unbiased)
-                parts.append(SenderBucket(part, numbers, self._budget, senders))
+                parts.append(SenderBucket(part, numbers, self._budget, self._workspace, senders))
         bucket = self._buckets[ddp_bucket.index()] = _Bucket(names, parts)
         return bucket
 
@@ -398,6 +400,7 @@ class GradientHookState:
             is_nccl and self._groups.local is not None and self._groups.senders is not None
         )
         self._side = SideStream(device)
+        self._workspace = Workspace(device)
         if self._groups.local is not None and any(info.tensors for info in ranks):
             self._add_up_residuals(self._groups.local, device)
 

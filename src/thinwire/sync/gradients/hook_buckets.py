@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.graphs import Workspace
 from thinwire.kernels.gradient_tiles import BLOCKS, TENSOR, Factor
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.codec import BucketCodec, DenseCodec, LowRankCodec, dense_tiling
@@ -36,6 +37,7 @@ class SenderBucket:
         bucket: its pieces, which name tensors by their index in DDP's bucket.
         numbers: for each tensor of DDP's bucket, its index in the model.
         budget: how the model spends a low-rank width.
+        workspace: holds the temporaries of a low-rank width.
         senders: the ranks that exchange compressed gradients.
 
     Attributes:
@@ -43,11 +45,17 @@ class SenderBucket:
     """
 
     def __init__(
-        self, bucket: Bucket, numbers: Sequence[int], budget: Budget, senders: dist.ProcessGroup
+        self,
+        bucket: Bucket,
+        numbers: Sequence[int],
+        budget: Budget,
+        workspace: Workspace,
+        senders: dist.ProcessGroup,
     ) -> None:
         self.bucket = bucket
         self.tensors = host.ints([piece.tensor for piece in bucket.pieces])
         self._budget = budget
+        self._workspace = workspace
         self._senders = senders
         self._tiling = dense_tiling(bucket)
         self._dense_shards: dict[int, range] = {}
@@ -78,7 +86,7 @@ class SenderBucket:
 
     def _new_codec(self, bits: float) -> BucketCodec:
         if is_low_rank(bits):
-            return LowRankCodec(self.bucket, self._budget)
+            return LowRankCodec(self.bucket, self._budget, self._workspace)
         return DenseCodec(self.bucket, self._tiling, int(bits))
 
     def _sort_by_owner(self, first_owners: Tensor) -> None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.base.graphs import Workspace
 from thinwire.base.text import first_sentence
 from thinwire.base.warning import warn_once
 from thinwire.kernels.gradient_format import sections_of
@@ -79,4 +80,4 @@ def _new_codec(device: torch.device) -> tuple[LowRankCodec, BucketGradient]:
     )
     # These numbers look random, and need no generator.
     gradient = BucketGradient([ramp.square().sin() for ramp in ramps])
-    return LowRankCodec(bucket, Budget(max_dense=0, bits=1.0)), gradient
+    return LowRankCodec(bucket, Budget(max_dense=0, bits=1.0), Workspace(device)), gradient

@@ -11,7 +11,7 @@ processor. Nothing here waits for a device.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise, repeat
 from typing import NamedTuple
 
@@ -160,6 +160,7 @@ class FactoredTiles:
 
     Attributes:
         blocks: the number of blocks that they take in a body.
+        noise_entries: the number of random numbers from which their iterations start.
         scratch_entries: about the most float32 elements that their padded vectors take at once.
     """
 
@@ -172,14 +173,18 @@ class FactoredTiles:
         self._rank = max(stack.kept for stack in stacks)
         self._rows = [stack.shape.rows for stack in stacks]
         self._columns = [stack.shape.columns for stack in stacks]
+        self.noise_entries = self._rank * max(self._columns)
         # The iterations hold three copies of the left vectors, or two of the right ones.
         lengths = 3 * max(self._rows) + 2 * max(self._columns)
         self.scratch_entries = self._tiles * self._rank * lengths
 
-    def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
-        """Writes the factors of the tiles in `u` into (BLOCK * blocks,) zeros."""
+    def encode(self, u: MatrixCopy, numbers: Tensor, noise: Tensor) -> None:
+        """Writes the factors of the tiles in `u` into (BLOCK * blocks,) zeros.
+
+        `noise` has `noise_entries` normal random numbers.
+        """
         matrices = [_for_products(u.view(stack)) for stack in self.stacks]
-        left, right = self._factorize(matrices, random)
+        left, right = self._factorize(matrices, noise)
         # Both factors get the same magnitude, since a block of the body may span them.
         balances = _largest(right).div_(_largest(left)).sqrt_()
         for stack, factors, P, Q, balance in zip(
@@ -207,9 +212,7 @@ class FactoredTiles:
             for stack, by_body in zip(self.stacks, factors, strict=True)
         ]
 
-    def _factorize(
-        self, matrices: Sequence[Tensor], random: torch.Generator
-    ) -> tuple[Tensor, Tensor]:
+    def _factorize(self, matrices: Sequence[Tensor], noise: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the left and the right factors of all tiles, each as padded (tiles, rank, n)."""
         device = matrices[0].device
         transposed = [each.mT for each in matrices]
@@ -225,9 +228,7 @@ class FactoredTiles:
         def update_right(P: Tensor) -> None:
             _multiply(self._unpadded(P, self._rows), matrices, self._unpadded(right, self._columns))
 
-        shape = right.shape[1:]
-        noise = torch.randn(shape, generator=random, dtype=torch.float32, device=device)
-        update_left(noise * column_weights.rsqrt())
+        update_left(noise.view(right.shape[1:]) * column_weights.rsqrt())
         for _ in range(_iterations(self.stacks[0]) - 1):
             update_right(_orthonormal(left, row_weights))
             update_left(right.div_(column_weights))
@@ -294,11 +295,13 @@ class TableRows:
     that is not worth sending consists of zeros, which the link leaves out.
     """
 
+    noise_entries = 0
+
     def __init__(self, stack: Stack) -> None:
         self.stack = stack
         self.blocks = stack.blocks
 
-    def encode(self, u: MatrixCopy, numbers: Tensor, random: torch.Generator) -> None:
+    def encode(self, u: MatrixCopy, numbers: Tensor, noise: Tensor) -> None:
         tables = u.view(self.stack)
         marks, rows = self._marks_and_rows(numbers)
         norms = vector_norm(tables, dim=2)
@@ -354,6 +357,73 @@ def compressors_of(stacks: Sequence[Stack], device: torch.device) -> list[Compre
                 continue
         compressors.append(FactoredTiles([stack]))
     return compressors
+
+
+def encode_tiles(
+    compressors: Sequence[Compressor], u: MatrixCopy, noise: Tensor, numbers: Tensor
+) -> None:
+    """Overwrites `numbers` with what the compressors' tiles in `u` send."""
+    noises = noise.split_with_sizes([each.noise_entries for each in compressors])
+    parts = _parts(compressors, numbers.zero_())
+    for compressor, part, own_noise in zip(compressors, parts, noises, strict=True):
+        compressor.encode(u, part, own_noise)
+
+
+def write_tiles(
+    compressors: Sequence[Compressor], numbers: Tensor, copies: Sequence[MatrixCopy]
+) -> None:
+    """Overwrites each copy with the tiles of one row of `numbers`; see `FactoredTiles.decode`."""
+    for matrices in copies:
+        matrices.by_block.fill_(1)
+    for by_body in _decoded(compressors, numbers):
+        for decoded, matrices in zip(by_body, copies, strict=True):
+            decoded.write(matrices)
+
+
+def write_sums(
+    compressors: Sequence[Compressor],
+    numbers: Tensor,
+    sums: MatrixCopy,
+    sent: MatrixCopy,
+    owned: Sequence[Stack],
+) -> None:
+    """Overwrites `sums` with the owners' sums, and `sent` with what this machine has sent.
+
+    Args:
+        compressors: those of a whole body.
+        numbers: a row for the sums, and one for this machine's body if it has one.
+        sums: see above.
+        sent: gets the sums of the `owned` stacks, and this machine's own tiles of the others.
+        owned: the stacks that this machine has summed.
+    """
+    sums.by_block.fill_(1)
+    sent.by_block.fill_(1)
+    if len(numbers) == 1:
+        sent.numbers.zero_()
+    for total, *own in _decoded(compressors, numbers):
+        total.write(sums)
+        if own and total.stack not in owned:
+            own[0].write(sent)
+    for stack in owned:
+        sent.copy_stack(sums, stack)
+
+
+def add_tiles(compressors: Sequence[Compressor], numbers: Tensor, u: MatrixCopy, sign: int) -> None:
+    """Adds the tiles of each row of `numbers` to `u`, or subtracts them."""
+    for by_body in _decoded(compressors, numbers):
+        for decoded in by_body:
+            decoded.add(u, sign)
+
+
+def _decoded(compressors: Sequence[Compressor], numbers: Tensor) -> Iterator[list[DecodedTiles]]:
+    """Yields, for each stack, what each body holds of it. All bodies share the operations."""
+    for compressor, part in zip(compressors, _parts(compressors, numbers), strict=True):
+        yield from compressor.decode(part)
+
+
+def _parts(compressors: Sequence[Compressor], numbers: Tensor) -> Sequence[Tensor]:
+    """Returns each compressor's part of the last axis of `numbers`."""
+    return numbers.split_with_sizes([BLOCK * each.blocks for each in compressors], -1)
 
 
 def _iterations(stack: Stack) -> int:

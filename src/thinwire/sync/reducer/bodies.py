@@ -17,7 +17,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import Bytes, Memory
-from thinwire.base.streams import SideStream, has_streams, mark
+from thinwire.base.streams import SideStream, has_streams, mark, use_on_current_stream
 from thinwire.errors import FrameError
 from thinwire.kernels.gradient_format import (
     BLOCK,
@@ -59,6 +59,7 @@ class Body:
     def __init__(self, data: Memory, bits: int, is_pinned: bool = False) -> None:
         self.data = data
         self._is_pinned = is_pinned
+        self._uploaded: Tensor | None = None
         self._row = _row_bytes(bits)
         self._blocks = data.size // (self._row + SCALE_BYTES)
         self._scales = data[self._row * self._blocks :].view(np.uint32)
@@ -85,8 +86,15 @@ class Body:
         body.check()
         return body
 
+    def upload(self, device: torch.device) -> None:
+        """Copies the body to a GPU on the current stream, for which a caller of `to` must wait."""
+        self._uploaded = self.to(device)
+
     def to(self, device: torch.device) -> Tensor:
         """Returns the body as a tensor on a device, without waiting for that device."""
+        if self._uploaded is not None:
+            use_on_current_stream(self._uploaded)
+            return self._uploaded
         tensor = torch.from_numpy(self.data)
         return tensor if device.type == "cpu" else host.to_device(tensor, device)
 
@@ -154,7 +162,7 @@ class DeviceBody:
     Args:
         tensor: (body_bytes,) uint8 on the device.
         bits: the number of bits per element.
-        side: the stream for a copy that could not begin at once.
+        side: the stream for the copy. On the script's stream, it would hold up the backward pass.
 
     Attributes:
         pinned_bytes: the size of the copy that is under way, if that uses pinned memory; else 0.
@@ -167,8 +175,7 @@ class DeviceBody:
         self._side = side
         # The copy on the host, and a function that says whether it is complete.
         self._copy: tuple[Tensor, Callable[[], bool]] | None = None
-        # If the copy had to wait for room: says whether the device has finished encoding.
-        self._encoded: Callable[[], bool] | None = None
+        self._encoded = mark(tensor.device) if has_streams(tensor.device) else None
 
     def to(self, device: torch.device) -> Tensor:
         """Like `Body.to`."""
@@ -192,17 +199,11 @@ class DeviceBody:
         return body
 
     def _begin_copy(self, has_room: bool) -> None:
-        device = self.tensor.device
-        if not has_streams(device):
+        if self._encoded is None:
             self._copy = host.begin_to_cpu(self.tensor)
-            return
-        if self._encoded is None and has_room:
-            self._copy = host.begin_to_cpu(self.tensor)
-        elif self._encoded is None:
-            self._encoded = mark(device).query
-        elif has_room and self._encoded():
-            # On the script's stream, the copy would wait for the rest of the backward pass.
+        elif has_room:
+            self._side.wait_for(self._encoded)
             with self._side():
                 self._copy = host.begin_to_cpu(self.tensor)
-        if self._copy is not None:
+                use_on_current_stream(self.tensor)
             self.pinned_bytes = self.tensor.nbytes

@@ -1,4 +1,4 @@
-"""Decodes low-rank bodies while a member would otherwise wait for the link.
+"""Decodes low-rank bodies on a CPU while a member would otherwise wait for the link.
 
 No gradient may change before all messages of an exchange have arrived. But multiplying the factors
 of the first buckets changes nothing, and is most of the work that follows.
@@ -24,12 +24,10 @@ class EarlyDecoder:
     """Holds the bodies of one exchange that have been decoded early.
 
     Args:
-        device: where the codecs run.
         entries: the number of elements of all bodies together.
     """
 
-    def __init__(self, device: torch.device, entries: int) -> None:
-        self._device = device
+    def __init__(self, entries: int) -> None:
         self._room = min(BLOCK * blocks_of(entries), MAX_ENTRIES)
         self._memory: Tensor | None = None  # No bucket of a large model may fit.
         self._decoded: dict[int, dict[int, DecodedBody]] = {}
@@ -42,10 +40,10 @@ class EarlyDecoder:
         if not bodies or number in self._decoded or len(bodies) * size > self._room:
             return
         if self._memory is None:
-            self._memory = host.scratch(self._room, device=self._device)
+            self._memory = host.scratch(self._room)
         self._room -= len(bodies) * size
         out = self._memory[self._room : self._room + len(bodies) * size].view(len(bodies), size)
-        sections = [sections_of(body.to(self._device), codec.bits) for body in bodies.values()]
+        sections = [sections_of(body.to(host.CPU), codec.bits) for body in bodies.values()]
         self._decoded[number] = dict(zip(bodies, codec.decode(sections, out), strict=True))
 
     def bodies_of(self, number: int, machines: Sequence[int]) -> list[DecodedBody]:

@@ -25,13 +25,14 @@ from torch import Tensor, nn
 from thinwire.base import host
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
+from thinwire.base.graphs import Workspace
 from thinwire.base.private_apis.torch import (
     count_gradient_hooks,
     has_gradient_hooks,
     versions_of,
     zero_each,
 )
-from thinwire.base.streams import SideStream
+from thinwire.base.streams import SideStream, has_streams
 from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import Sections, sections_of
 from thinwire.kernels.gradient_tiles import Factor, MeanScaling
@@ -54,7 +55,7 @@ from thinwire.sync.gradients.partition import (
 )
 from thinwire.sync.gradients.placement import codec_device
 from thinwire.sync.gradients.spikes import SpikeGuard
-from thinwire.sync.gradients.widths import FACTOR_BITS, is_low_rank
+from thinwire.sync.gradients.widths import FACTOR_BITS, WIDTHS, gradient_bytes, is_low_rank
 from thinwire.sync.reducer.bodies import Body, DeviceBody
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 
@@ -118,6 +119,8 @@ class GradientMean:
         self._changes = [0] * len(self.buckets)  # Passes in a row with a change after sending.
         self._early_passes = 0
         self._side = SideStream(self.device)
+        # Its copies wait for the backward pass, which nothing on the other side stream may do.
+        self._downloads = SideStream(self.device)
         self._steps = 0
         self._hooks = count_gradient_hooks(self.params)
         self._spikes = SpikeGuard()
@@ -168,7 +171,8 @@ class GradientMean:
         codecs: list[BucketCodec]
         if is_low_rank(bits):
             budget = Budget.of(self.shapes, bits)
-            codecs = [LowRankCodec(bucket, budget) for bucket in self._buckets]
+            workspace = Workspace(self.device)
+            codecs = [LowRankCodec(bucket, budget, workspace) for bucket in self._buckets]
         else:
             buckets = zip(self._buckets, self._tilings, strict=True)
             codecs = [DenseCodec(bucket, tiling, int(bits)) for bucket, tiling in buckets]
@@ -213,7 +217,7 @@ class GradientMean:
         gradient = self._buckets[bucket].read(self.gradients(bucket), self._factor(weight))
         if self._keeps_copies:
             self._copies[bucket] = gradient
-        return DeviceBody(codec.encode(gradient, self._steps, owned), codec.bits, self._side)
+        return DeviceBody(codec.encode(gradient, self._steps, owned), codec.bits, self._downloads)
 
     def sum_shard(
         self,
@@ -243,6 +247,23 @@ class GradientMean:
             total = DeviceBody(body, codec.bits, self._side)
             return total, total.on_host()
 
+    def upload_room(self, bits: float) -> int:
+        """Returns how many bytes of received bodies may wait on the GPU for the rest of a step.
+
+        They take memory that is set aside for the widest bodies of this machine, and for the
+        copies of a low-rank width; see common/memory.py.
+        """
+        if not has_streams(self.device):
+            return 0
+        entries = sum(self.entries)
+        unused_copies = 0 if is_low_rank(bits) else 2 * torch.float32.itemsize * max(self.entries)
+        return gradient_bytes(entries, max(WIDTHS)) - gradient_bytes(entries, bits) + unused_copies
+
+    def upload(self, body: Body) -> None:
+        """Starts to copy a received body to the GPU, so that `apply` need not wait for that."""
+        with self._side():
+            body.upload(self.device)
+
     def begin_writing(self, missing: Collection[int], counts: bool) -> None:
         """Prepares the gradients for the mean, once the exchange can no longer fail.
 
@@ -250,7 +271,7 @@ class GradientMean:
             missing: the indices of the tensors for which no member has a gradient.
             counts: whether this machine's gradient is in the mean. If not, it is set to zeros.
         """
-        self._side.join()  # An abandoned attempt may still be summing.
+        self._side.join()  # For the uploads, and for the sums of an abandoned attempt.
         self._steps += 1
         prepare_gradients(self.params, missing)
         grads = [p.grad for p in self.params if p.grad is not None]

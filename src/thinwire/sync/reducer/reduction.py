@@ -21,7 +21,7 @@ sends and receives N - 1.
 
 A bucket may be sent during the backward pass. If its gradients change afterwards, the member's
 frame says so, and all members reduce the bucket again. On a GPU, the backward pass only queues
-work: `advance` sends the bodies that have reached the host, and unpacks those that have arrived.
+work: `advance` sends the bodies that have reached the host, and uploads those that have arrived.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from thinwire.transport.peers.messages import Kind
 
 MAX_STAGED = ALL_PINNED // 4
 """The maximum number of bytes being copied from a GPU at once. Later buckets wait on the GPU,
-since the backward pass would stall at a copy for which no pinned memory is left."""
+since the host would stall at a copy for which no pinned memory is left."""
 MAX_MEMBERS_SWAPPING_FACTORS = 3
 """In a larger group, each body would have too low a rank for what all gradients have in common."""
 MAX_SWAP_EXCESS = 1.15
@@ -198,7 +198,8 @@ class Reduction:
         self.mean = mean
         self._bits, self.owners = plan_exchange(mean, bits, roles)
         self._code_bits = code_bits(bits)
-        self._swaps_factors = not self.owners and is_low_rank(bits)
+        # A GPU multiplies factors in far less time than they take to arrive.
+        self._decodes_early = not self.owners and is_low_rank(bits) and mean.device.type == "cpu"
         self._machine = roles.machine
         self._members = roles.members
         self._everyone = frozenset(roles.members)
@@ -211,6 +212,7 @@ class Reduction:
         # Held until the exchange, so that no new gradient gets the `id` of one that was sent.
         self._sent_gradients: list[object] = []
         self._staged_bytes = 0
+        self._upload_room = mean.upload_room(self._bits)
         self._decoder: EarlyDecoder | None = None
         self._waits_for_device = False
         self._overflows = False
@@ -284,7 +286,7 @@ class Reduction:
             missing := {*self._members} - (received := self._mail.received(Kind.FRAME, 0, 0)).keys()
         ):
             self.drain_device()
-            if self._swaps_factors:
+            if self._decodes_early:
                 self._decode_early()
             yield missing
         frames = Frames(
@@ -303,7 +305,7 @@ class Reduction:
             for bucket in sorted(changed & (self._sent.keys() - already_resent)):
                 self.send_bucket(bucket, contribution, may_change=False)
         while missing := self.drain_device():
-            if self._swaps_factors:
+            if self._decodes_early:
                 self._decode_early()
             yield missing
         frames = self._apply(frames, contribution.loss_scale)
@@ -391,11 +393,17 @@ class Reduction:
         blocks = self._blocks(bucket)
         for machine, data in received.items():
             if machine != self._machine and data:
-                sent.swapped[machine] = Body.unpacked(data, blocks, self._code_bits)
+                body = sent.swapped[machine] = Body.unpacked(data, blocks, self._code_bits)
+                self._upload(body)
         if sent.body is not None:
             sent.swapped[self._machine] = sent.body
         sent.stage = _Stage.COMPLETE
         return missing
+
+    def _upload(self, body: Body) -> None:
+        if body.data.size <= self._upload_room:
+            self._upload_room -= body.data.size
+            self.mean.upload(body)
 
     def _decode_early(self) -> None:
         """Decodes the factors that have been swapped, instead of idling until the rest arrives."""
@@ -407,7 +415,7 @@ class Reduction:
                 self._decoder.decode(sent.number, codec, sent.swapped)
 
     def _new_decoder(self) -> EarlyDecoder:
-        return EarlyDecoder(self.mean.device, len(self._members) * sum(self.mean.entries))
+        return EarlyDecoder(len(self._members) * sum(self.mean.entries))
 
     def _send_sum(self, sent: _SentBucket, body: Body | None) -> None:
         if body is None:
@@ -431,6 +439,7 @@ class Reduction:
             else:
                 sent.total.clear(blocks)
         sent.total.check()
+        self._upload(sent.total)
         sent.stage = _Stage.COMPLETE
         return missing
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 from triton.runtime.interpreter import InterpretedFunction
 
-from tests.integration.cuda.mock import launches, library, refuse
+from tests.integration.cuda.mock import graphs, launches, library, refuse
 from tests.integration.cuda.mock.operations import on_host, wait_for_stream
 from thinwire import kernels
 from thinwire.kernels import cpu, fallback, selfcheck
@@ -46,6 +46,8 @@ def _launch(kernel: Any, interpret: Any, *given: Any, **named: Any) -> None:
     for value in (*given, *named.values()):
         if isinstance(value, Tensor):
             _check_address(value, card, kernel.fn.__name__)
+    if graphs.capturing_graph():
+        refuse(f"{kernel.fn.__name__} was captured, with a table of addresses in the host's memory")
     launches[kernel.fn.__name__] += 1
     wait_for_stream(card)
     if _interprets():
@@ -59,6 +61,13 @@ def _address_of(tensor: Tensor) -> int:
     """Checks an address that a kernel will read from a table, where a launch cannot see it."""
     _check_address(tensor, max(tensor.get_device(), 0), "a table of parameters")
     return tensor.data_ptr()
+
+
+def _addresses_of(tensors: Any) -> Any:
+    for tensor in tensors:
+        if tensor is not None:
+            _address_of(tensor)
+    return tensors.addresses
 
 
 def _aliases(value: Any) -> Any:
@@ -129,14 +138,16 @@ def _read_index(on_card: Any, data: Tensor, body: Tensor, begin: int, *rest: Ten
 def install(gpu: ModuleType) -> None:
     """Puts the mock under `thinwire.kernels.gpu`."""
     InterpretedFunction.run = functools.partialmethod(_launch, InterpretedFunction.run)
-    import_module(f"{gpu.__name__}.pending").address_of = _address_of
+    pending = import_module(f"{gpu.__name__}.pending")
+    pending.address_of = _address_of
+    pending.addresses_of = _addresses_of
 
     bound = gpu.bound
     gpu.bound = lambda name, device: functools.partial(_operate, name, device, bound(name, device))
 
     # Without the interpreter, each process would spend seconds comparing the CPU with itself.
-    fault = selfcheck.fault
-    selfcheck.fault = lambda *given: fault(*given) if _interprets() else ""
+    if not _interprets():
+        selfcheck.fault = selfcheck.gradient_fault = lambda *_: ""
 
     # The wire calls these two directly, and not through the table of operations.
     index = import_module(f"{gpu.__name__}.index")

@@ -10,13 +10,15 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
-from tests.integration.cuda.mock import launches, library, refuse, waits
+from tests.integration.cuda.mock import graphs, launches, library, refuse, waits
 
 CPU = torch.device("cpu")
 LEFT_TO_TORCH = {
@@ -97,6 +99,11 @@ class Arguments:
             return None
         return value
 
+    def without_tensors_of_card(self) -> Arguments:
+        """Returns these arguments for a graph, which holds addresses and keeps no tensor alive."""
+        self._originals = {}
+        return self
+
     def for_card(self, result: Any) -> Any:
         """Returns a result of the CPU's kernel as the card's kernel would."""
         if not isinstance(result, Tensor):
@@ -171,17 +178,47 @@ def _compute(operation: Any, given: tuple[Any, ...], named: dict[str, Any]) -> A
         for position, value in enumerate(arguments.given):
             if isinstance(value, int | float) and str(schema.arguments[position].type) == "Tensor":
                 arguments.given[position] = torch.tensor(value, device=CPU)
+    if graph := graphs.capturing_graph():
+        graph.keep(_written(schema, arguments))
+    result = _call(operation, arguments)
+    for key, out in named.items():
+        if isinstance(out, Tensor) and out.is_cuda and out.shape != arguments.named[key].shape:
+            # The kernel has resized an `out=` argument, but only its alias.
+            on_host(out.resize_(arguments.named[key].shape)).copy_(arguments.named[key])
+    on_card = _each(arguments.for_card, result)
+    if graph:
+        graph.add(
+            partial(_repeat, operation, arguments.without_tensors_of_card(), _aliases(on_card))
+        )
+    return on_card
+
+
+def _call(operation: Any, arguments: Arguments) -> Any:
     draws: Any = nullcontext()
     if torch.Tag.nondeterministic_seeded in operation.tags:
         default = torch.cuda.default_generators[arguments.cards[0]]
         draws = _drawing_from(arguments.generator or default)
     with draws:
-        result = operation(*arguments.given, **arguments.named)
-    for key, out in named.items():
-        if isinstance(out, Tensor) and out.is_cuda and out.shape != arguments.named[key].shape:
-            # The kernel has resized an `out=` argument, but only its alias.
-            on_host(out.resize_(arguments.named[key].shape)).copy_(arguments.named[key])
-    return _each(arguments.for_card, result)
+        return operation(*arguments.given, **arguments.named)
+
+
+def _written(schema: Any, arguments: Arguments) -> list[Tensor]:
+    """Returns the tensors that an operation writes in place."""
+    values = dict(zip((each.name for each in schema.arguments), arguments.given, strict=False))
+    values |= arguments.named
+    names = [each.name for each in schema.arguments if each.is_write]
+    return [each for each in tree_leaves([*map(values.get, names)]) if isinstance(each, Tensor)]
+
+
+def _aliases(result: Any) -> list[Tensor | None]:
+    leaves = tree_leaves(result)
+    return [on_host(each) if isinstance(each, Tensor) and each.is_cuda else None for each in leaves]
+
+
+def _repeat(operation: Any, arguments: Arguments, outputs: list[Tensor | None]) -> None:
+    for output, result in zip(outputs, tree_leaves(_call(operation, arguments)), strict=True):
+        if output is not None:
+            output.copy_(result)
 
 
 def _kernel_of(operation: Any) -> Callable[..., Any]:
@@ -210,6 +247,7 @@ def install(_: ModuleType) -> None:
             if has_kernel or full_name == "aten::copy_":
                 operation = getattr(getattr(torch.ops.aten, name), overload or "default")
                 _registered.impl(operation, _kernel_of(operation), "CUDA")
+    graphs.install()
     # Their operations have no kernel for the CPU. Without them, torch composes plain ones.
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)

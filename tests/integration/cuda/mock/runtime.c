@@ -370,7 +370,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
   return cudaSuccess;
 }
 
-// The mock has no CUDA graphs, so no stream ever captures one.
+// The mock's CUDA graphs are in graphs.py, so no stream of the runtime ever captures one.
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, enum cudaStreamCaptureStatus *status) {
   NEEDS_CONTEXT;
   *status = cudaStreamCaptureStatusNone;

@@ -21,14 +21,22 @@ def costs(layers: int, bits: float) -> dict[str, int]:
         for p in model.parameters():
             p.grad = torch.randn_like(p)
         means.append(GradientMean(list(model.parameters()), modules=[model]))
-    Exchange(means, bits).run()
     gc.collect()
     torch.cuda.reset_peak_memory_stats()
     held = torch.cuda.memory_allocated()
+    # The first exchange sizes the workspace, and graphs are captured when a call is repeated.
+    for _ in range(3):
+        Exchange(means, bits).run()
+        gc.collect()
+    for on_card, on_host in zip(*(mean.params for mean in means), strict=True):
+        on_card.grad.normal_()
+        on_host.grad.normal_()
+    replays = mock.launches["graph"]
     launches, synchronizations = mock.launches.total(), mock.synchronizations()
     Exchange(means, bits).run()
     found = {
         "launches": mock.launches.total() - launches,
+        "replays": mock.launches["graph"] - replays,
         "synchronizations": mock.synchronizations() - synchronizations,
         "peak_bytes": torch.cuda.max_memory_allocated() - held,
         "entries": sum(means[0].entries),
