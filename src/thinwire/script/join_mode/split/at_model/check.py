@@ -150,6 +150,8 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
     while True:
         with suppress(torch.OutOfMemoryError), _without_noise(module):
             return _check(module, call, arguments, eager_rows)
+        # Smaller tensors would split the cached blocks, which could then not be released.
+        torch.cuda.empty_cache()
         if eager_rows == MIN_EAGER_ROWS:
             raise NotSeparable("needs more GPU memory for its check than is free")
         eager_rows = max(eager_rows // 2, MIN_EAGER_ROWS)
