@@ -19,6 +19,13 @@ X = torch.randn(9, 5, generator=torch.Generator().manual_seed(0))
 Y = torch.tensor([0, -100, 1, 2, -100, 0, 1, 2, -100])
 
 
+@pytest.fixture(autouse=True)
+def _default_stance():
+    """Restores the compiler's stance, which the threads of two machines share."""
+    with torch.compiler.set_stance("default"):
+        yield
+
+
 class WithLoss(nn.Linear):
     def forward(self, x, y):
         logits = super().forward(x)
@@ -182,3 +189,12 @@ def test_machines_of_other_precisions_get_the_same_outputs(first):
         one, other = pool.map(outputs_of, machines, (first, torch.float16))
     torch.testing.assert_close(one, module(X), atol=0.03, rtol=0)
     assert one.equal(other)
+
+
+def test_the_parts_of_a_compiled_mean_are_weighted_by_its_divisor():
+    survivor = two_machines(Link(is_up=False))[0]
+    module = survivor.models[1]
+    expected = module(X, Y)[1].item()
+    torch.compiler.reset()
+    module.compile(backend="aot_eager")
+    assert survivor.call(module, X, Y)[1].item() == pytest.approx(expected)

@@ -12,6 +12,8 @@ from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
+from thinwire.base.private_apis.module_calls import AroundCall
+from thinwire.base.private_apis.torch import eagerly
 from thinwire.script.join_mode.split.at_model.check import Kind, NotAdditive, check_call
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 
@@ -214,6 +216,20 @@ def test_a_call_that_fits_only_if_compiled_passes_without_a_trace():
     assert layout.kinds == [Kind.MEAN]
     assert layout.form
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("fullgraph", [False, True])
+def test_a_watched_model_stays_compiled_outside_its_eager_passes(fullgraph):
+    def both_ways(module, call, args, kwargs):
+        with eagerly():
+            eager = call(*args, **kwargs)
+        return eager, call(*args, **kwargs)
+
+    torch.compiler.reset()
+    model = Model(lambda m, h, y: 0 * h.sum() + torch.compiler.is_compiling())
+    AroundCall(model, both_ways).start()
+    compiled = torch.compile(model, backend="eager", fullgraph=fullgraph)
+    assert compiled(torch.randn(ROWS, 6), None) == (0, 1)
 
 
 def test_a_lack_of_memory_hides_no_coupling_that_needs_all_rows():

@@ -5,14 +5,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._C._dynamo.eval_frame import get_eval_frame_callback, set_eval_frame
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
-from thinwire.base.private_apis.torch import TORCH, BeforeCall, never_compiled
+from thinwire.base.private_apis.torch import TORCH, BeforeCall, is_forced_eager, never_compiled
 
 Call = Callable[..., Any]
 CallWrapper = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
@@ -54,7 +56,18 @@ class AroundCall(BeforeCall):
         caller = sys._getframe(1).f_locals.get("self")
         if isinstance(caller, nn.Module) and caller is not module:
             return caller._call_impl(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if (compiler := get_eval_frame_callback()) is not None:
+            call = partial(_call_with_compiler, compiler, call)
         return self._wrapper(module, call, args, kwargs)
+
+
+def _call_with_compiler(compiler: Any, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+    """Makes a call under the `torch.compile` that a `never_compiled` caller has suspended."""
+    suspended = set_eval_frame(None if is_forced_eager() else compiler)
+    try:
+        return call(*args, **kwargs)
+    finally:
+        set_eval_frame(suspended)
 
 
 class Deferred(Tensor):

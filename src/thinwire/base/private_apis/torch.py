@@ -533,6 +533,16 @@ def eagerly() -> AbstractContextManager[Any]:
     return nullcontext()
 
 
+def is_forced_eager() -> bool:
+    """Returns whether compiled functions now run as plain Python, as inside `eagerly`."""
+    if COMPILER not in sys.modules:
+        return False
+    stance = TORCH.need(
+        import_module(f"{COMPILER}.eval_frame"), "_stance", "split a compiled model"
+    )
+    return bool(stance.stance == "force_eager")
+
+
 @functools.cache
 def _exists(module: str) -> bool:
     return find_spec(module) is not None

@@ -15,7 +15,7 @@ import json
 import math
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -151,10 +151,12 @@ class SplitCall:
     def run(self) -> Any:
         """Returns the whole outputs."""
         shares = self.shares
-        with self._own_generators(shares.machine):
+        kinds = self._layout.kinds
+        # A compiled graph would hide the divisor of a mean, by which the parts are weighted.
+        stance = eagerly() if Kind.MEAN in kinds else nullcontext()
+        with stance, self._own_generators(shares.machine):
             result = self._arguments.apply(self._call, self._own_rows_of)
         outputs, structure = flatten(result)
-        kinds = self._layout.kinds
         parts = self._scalars_of_parts(outputs)
         form = self._layout.form
         if form and any(part.form not in (0, form) for part in parts.values()):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from threading import current_thread, main_thread
 from typing import Any
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base.private_apis.module_calls import AroundCall, Call
-from thinwire.base.private_apis.torch import in_backward, is_capturing
+from thinwire.base.private_apis.torch import in_backward, is_capturing, is_forced_eager
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.step_sampler import StepSampler
@@ -177,13 +178,19 @@ class ModelSplit(Split):
         """Checks and makes a call whose loss is being recorded."""
         self._loss_checks.record()
         tape = self._loss_checks.tape
+        watch = self._loss_checks.optional_terms.watch
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            # The compiler would trace the watch, too.
+            with nullcontext() if is_forced_eager() else watch.paused():
+                return call(*args, **kwargs)
+
         with self._peers.inside_call(), tape.paused():
             arguments = Arguments(args, kwargs)
-            layout = self.checks.layout_of(module, call, arguments)
+            layout = self.checks.layout_of(module, run, arguments)
             if layout is not None:
                 tape.add_arguments(arguments.leaves)
-                with self._loss_checks.optional_terms.watch.paused():  # The call may be compiled.
-                    outputs = call(*args, **kwargs)
+                outputs = run(*args, **kwargs)
                 tape.add_outputs(outputs, [kind is Kind.SAME for kind in layout.kinds])
                 return outputs
         return call(*args, **kwargs)
