@@ -65,6 +65,11 @@ from thinwire.trainers.stepping import StepCall, is_in_step
 PLACE_INTERVAL = 16
 """Without rounds, the script's call stack is recorded only once in this many backward passes."""
 
+CAPTURED_LOCAL_STEP = (
+    "a CUDA graph cannot capture an optimizer that takes local steps, since no round would follow "
+    "its replays. Capture only the model, and call optimizer.step() outside the graph"
+)
+
 
 class World(ABC):
     """The behaviour that differs between DDP mode and join mode.
@@ -207,6 +212,8 @@ class ScriptFollower:
         """Runs in torch's hook, before each step of any optimizer."""
         if not self.rounds and self._begins_plain_step(optimizer):
             return
+        if is_capturing() and rounds_of(optimizer) is not None:
+            raise ConfigError(CAPTURED_LOCAL_STEP)
         call = StepCall.of_hook()
         for rounds in self.rounds:
             rounds.cycle.notice_exception(call)

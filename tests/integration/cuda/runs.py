@@ -33,6 +33,7 @@ class Run:
     Args:
         host: their host.
         way: "prefix" for one torchrun over all machines; "join" or "listen" for one on each.
+            "default" is like "listen", without numbers for the machines or `--batch split`.
         sizes: the number of ranks of each machine.
         script: a file in `scripts/`, and its arguments after the folder.
         options: of `thinwire run`.
@@ -58,12 +59,15 @@ class Run:
         launcher = torchrun(ranks, *self._imports)
         if self._way == "join":
             prefix += ["--join", self.host.folder / "run", "--machine", f"{machine}/{N}"]
-        elif self._way == "listen":
+        elif self._way in ("listen", "default"):
             key = self.host.folder / "run.key"
             if not key.exists():
                 make_key_file(key)
             prefix += ["--join" if machine else "--listen", f"127.0.0.1:{self._port}", "--key", key]
-            prefix += ["--machine", f"{machine}/{N}", "--batch", "split"]
+            if self._way == "listen":
+                prefix += ["--machine", f"{machine}/{N}", "--batch", "split"]
+            elif not machine:
+                prefix += ["--machines", N]
         elif N > 1:
             launcher.remove("--standalone")
             launcher += ["--nnodes", N, "--node-rank", machine]

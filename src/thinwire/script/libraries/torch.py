@@ -27,6 +27,7 @@ from thinwire.base.private_apis.torch import (
     count_batches,
     cut_streams,
     in_backward,
+    is_capturing,
     is_compiled_whole,
     never_compiled,
     own_parameters,
@@ -339,7 +340,11 @@ def _watch_gradients() -> None:
 
     @patch(torch.autograd, "grad")
     def grad(run: Call, /, *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling() or in_backward() or not follower.cache_info().currsize:
+        if torch.compiler.is_compiling() or in_backward():
+            return run(*args, **kwargs)
+        if is_capturing():  # `make_graphed_callables` does this, perhaps before any optimizer.
+            machine_data().splitter.choice.pass_is_captured()
+        if not follower.cache_info().currsize:
             return run(*args, **kwargs)
         return _uncompiled()(_call_grad, functools.partial(run, *args, **kwargs))
 

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.step_sampler import StepSampler
-from thinwire.errors import ThinwireError
+from thinwire.errors import ConfigError, ThinwireError
 from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.collate import CollateChecks
@@ -46,6 +46,12 @@ MAX_CHECKED_LOSSES = 8
 """Limits how many kinds of loss are checked, since a script may build a new graph in every step."""
 NO_SPLIT = Split()
 OTHER_TERMS = "the loss before %s has a term in only some parts of a batch"
+CAPTURED_PASS = "the script captures a backward pass in a CUDA graph, whose shapes cannot change"
+CAPTURED_PART = (
+    f"{CAPTURED_PASS}, but its loader has already been cut to this machine's part of a batch. "
+    'Leave the graphs to torch.compile(model, mode="reduce-overhead"), or capture them before the '
+    "first step"
+)
 UNFORESEEN_LOSS = (
     "%s. The loss has changed after the machines began to split their batches, so the run cannot "
     "give one machine's model, and stops. Compute every term from the first step on, with a weight "
@@ -120,6 +126,7 @@ class SplitChoice:
         self._why_loops_look: dict[Hashable, str] = {}
         self._why_looks = ""
         self._first_step_of_stage = 0
+        self._has_captured_pass = False
 
     def training_begins(self) -> None:
         """Forgets the previous training."""
@@ -195,7 +202,9 @@ class SplitChoice:
             is_final: False if the script may still give this loader to Accelerate.
         """
         policy = self._policy
-        if role is None:
+        if self._has_captured_pass:
+            cut = Cut("batch", reason=CAPTURED_PASS)
+        elif role is None:
             model_cut = self._at_model.checks.cut if policy.can_split_at_model else None
             cut = model_cut or Cut("batch", reason=NO_LOADER)
         else:
@@ -409,6 +418,18 @@ class SplitChoice:
             self.log.one_machine(reason, may_accept)
         self._step_sampler.use_cut(training.one_machine)
         training.why_whole = reason
+
+    def pass_is_captured(self) -> None:
+        """Keeps all further batches whole, since a graph is replayed with the rows of its capture.
+
+        Raises:
+            ConfigError: those rows may be a part of a batch, which no replay would complete.
+        """
+        if self.has_cut_batch and self._policy.must_be_exact:
+            raise ConfigError(CAPTURED_PART)
+        self._has_captured_pass = True
+        self.training.why_whole = CAPTURED_PASS
+        self._at_model.stop()
 
     def keep_batches(self, reason: str) -> None:
         """Stops cutting batches, so that each machine computes whole steps."""

@@ -275,6 +275,8 @@ class StepSplitter:
         loss_list = losses if isinstance(losses, list | tuple) else (losses,)
         loss = loss_list[0] if len(loss_list) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
+            if is_capturing():
+                self.choice.pass_is_captured()
             devices = (each.device for each in loss_list if isinstance(each, Tensor))
             self.training.device = next(devices, self.training.device)
             step.add_pass(None)

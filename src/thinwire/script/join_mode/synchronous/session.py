@@ -20,6 +20,7 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.optimizers.counted_steps import TRAINED_INTERVAL
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import TRAFFIC, open_driver, own_training
+from thinwire.script.join_mode.split.choice import CAPTURED_PASS
 from thinwire.script.join_mode.split.part import Place
 from thinwire.script.join_mode.split.step import Step, StepTotal
 from thinwire.script.join_mode.synchronous.caller import ScriptCaller
@@ -52,6 +53,11 @@ LOST_STEPS = (
 NO_STATE_IN_EVALUATION = (
     "the interrupt has stored no state, since the script was evaluating and may have swapped its "
     "weights. The same command continues from the last checkpoint or stored state"
+)
+CAPTURED_STEP = (
+    "the script captures its optimizer's step in a CUDA graph, whose replays exchange nothing. So "
+    "each machine trains alone on whole batches, and ends no sooner than one machine. To split the "
+    'steps, leave the graphs to torch.compile(model, mode="reduce-overhead")'
 )
 
 
@@ -105,6 +111,7 @@ class SyncSession:
             self._notes = GroupNotes(stepper, self._drops, splitter.other_parts)
         self._save_repairs: dict[int, SaveRepairs] = {}
         self._stored_at = -1
+        self._has_uncounted_steps = False
 
     def add(self, trained: Trained) -> None:
         """Adds an optimizer at its first step, and meets the other machines."""
@@ -119,6 +126,13 @@ class SyncSession:
         """Leaves all further steps to one machine, unless `reason` is empty."""
         if self.stepper is not None:
             self.stepper.manager.member.stop_splitting(reason)
+
+    def step_is_captured(self) -> None:
+        """Gives up the exchanges, since no hook sees the replays of a CUDA graph."""
+        self._has_uncounted_steps = True
+        if self.stepper is not None:
+            self.stepper.manager.member.keep_steps_whole(CAPTURED_PASS)
+            warn_once("whole-steps", CAPTURED_STEP)
 
     @property
     def why_alone(self) -> str:
@@ -297,6 +311,8 @@ class SyncSession:
         """Stores the newest model's state if this machine has it, so that no step is lost."""
         stepper = self.stepper
         if stepper is None or self._channel.has(HALTED) or not self.replica.is_training:
+            return
+        if self._has_uncounted_steps:  # The state would be stored under an earlier step's number.
             return
         has_ended = all(trained.has_ended for trained in self.replica.trained.values())
         if has_ended or not (self._meetings.has_trained and stepper.manager.keeps_newest_model):

@@ -217,7 +217,9 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def _prepare_step(self, optimizer: Optimizer) -> None:
         """Averages the gradient, and disables a step that must have no effect."""
         self._average(optimizer)
-        if self._step.outcome is None and not is_capturing() and has_gradient(optimizer):
+        if self._step.outcome is None and is_capturing():
+            self._session.step_is_captured()
+        elif self._step.outcome is None and has_gradient(optimizer):
             self._session.stop_splitting(NO_LOSS)
             self._average(optimizer, has_no_pass=True)
         step = self._step
