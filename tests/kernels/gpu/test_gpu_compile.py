@@ -65,10 +65,13 @@ def test_kernels_compile_to_instructions_that_round_as_the_definition_does() -> 
         assert inexact(text) == set(), text[:100]
     assert any("div.rn.f32" in text for text in compiled)
     assert any("div.rn.f64" in text for text in compiled)
+    for text in compiled:
+        if "'ALIGNED': True" in text.partition("\n")[0]:
+            assert "ld.global.v4.b32" in text, text[:100]
 
 
 @pytest.mark.parametrize("target", ["70", "80", "100", "120", "gfx942", "gfx1100"])
-@pytest.mark.exhaustive
+@pytest.mark.in_ci("80")  # The interpreter accepts much that the compiler refuses.
 def test_each_kernel_compiles_for_other_cards(target: str) -> None:
     assert len(compiled_for(target)) >= 30
 
@@ -192,12 +195,14 @@ def _compile_all(target: str = "90") -> dict[str, str]:
     gpu.encode_index(torch.cat([index[:5], index[-5:]]), few, starts)
     assert gpu.decode_index(section.to(torch.uint8), few, starts)[0] is not None
     quantization.mark_codes_above(packed, n, width, 3, few.int())
-    gradient = PendingGradient(Tiling.of([n], [Segment(0, 0, n)]), [v], [v.bfloat16()])
-    floats = Sections.of_floats(*gpu.gather_gradient(gradient))
-    gpu.apply_gradients(gradient, floats, [floats], FLOAT_BITS, MeanScaling(0.5))
-    for bits in BITS:
-        body = sections_of(gpu.encode_gradient(gradient, bits), bits)
-        gpu.apply_gradients(gradient, body, [body], bits, MeanScaling(0.5))
+    for length in n, n - 1:  # The kernels for aligned tensors, and those for any.
+        tiling = Tiling.of([length], [Segment(0, 0, length)])
+        gradient = PendingGradient(tiling, [v[:length]], [v[:length].bfloat16()])
+        floats = Sections.of_floats(*gpu.gather_gradient(gradient))
+        gpu.apply_gradients(gradient, floats, [floats], FLOAT_BITS, MeanScaling(0.5))
+        for bits in BITS:
+            body = sections_of(gpu.encode_gradient(gradient, bits), bits)
+            gpu.apply_gradients(gradient, body, [body], bits, MeanScaling(0.5))
     return texts
 
 

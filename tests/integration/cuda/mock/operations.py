@@ -248,6 +248,8 @@ def install(_: ModuleType) -> None:
                 operation = getattr(getattr(torch.ops.aten, name), overload or "default")
                 _registered.impl(operation, _kernel_of(operation), "CUDA")
     graphs.install()
+    # It would load NVIDIA's CUPTI, which relies on a real driver.
+    torch.autograd.profiler.profile._prepare_trace = lambda *_, **__: refuse("it has no profiler")
     # Their operations have no kernel for the CPU. Without them, torch composes plain ones.
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)

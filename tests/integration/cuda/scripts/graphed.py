@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 folder, kind = Path(sys.argv[1]), sys.argv[2]
 torch.manual_seed(0)
@@ -17,8 +18,7 @@ x = data[:8].cuda()
 if kind == "passes":
     torch.cuda.make_graphed_callables(model, (x,))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-first_captured = {"passes": None, "step": 1, "late step": 12}[kind]
-graph = None
+eager_steps = {"passes": 24, "step": 1, "late step": 12}[kind]
 
 
 def step(x):
@@ -27,15 +27,14 @@ def step(x):
     optimizer.step()
 
 
-for number, batch in enumerate(torch.utils.data.DataLoader(data, 8)):
-    if number == first_captured:
-        x = batch.cuda()
-        graph = torch.cuda.CUDAGraph()
-        with torch.cuda.graph(graph):
-            step(x)
-    if graph is None:
-        step(batch.cuda())
-    else:
+for batch in DataLoader(data[: 8 * eager_steps], 8):
+    step(batch.cuda())
+if kind != "passes":
+    x = batch.cuda()
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        step(x)
+    for batch in DataLoader(data, 8):
         x.copy_(batch)
         graph.replay()
 (folder / "weights.json").write_text(json.dumps(model[0].weight.flatten().tolist()))
