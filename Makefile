@@ -103,9 +103,10 @@ types:
 warm: .venv/ready ## compile the kernels, which takes one core a minute
 	$(BIN)/thinwire doctor --warm
 
-BANKING77 ?= ../shared/data/text/banking77
+DATA ?= ../shared/data
+BANKING77 ?= $(DATA)/text/banking77
 scoreboard: .venv/ready ## as root: every figure of the README, beside the stored one; JOBS="lora demo" chooses some
-	$(BIN)/python -m bench.scoreboard $(JOBS) --data $(BANKING77)
+	$(BIN)/python -m bench.scoreboard $(JOBS) --data $(BANKING77) --gpu-data $(DATA)
 
 MNIST ?= ../shared/data/mnist
 table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the IDX files

@@ -63,7 +63,9 @@ def _headline(job: str, minutes: int, options: str = "") -> Part:
 
 IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
-    "scoreboard": Part("scoreboard", 55, LAB, ["bench.scoreboard --data {text}/banking77"]),
+    "scoreboard": Part(
+        "scoreboard", 55, LAB, ["bench.scoreboard --data {text}/banking77 --gpu-data {text}/.."]
+    ),
     "drift": Part("drift", 1, "", ["bench.drift"]),
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),

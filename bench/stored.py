@@ -114,10 +114,13 @@ def store_if_missing(
 def replace(
     name: str, command: str, key: Mapping[str, Any], new: Sequence[Row], folder: Path = FOLDER
 ) -> None:
-    """Like `store`, for several rows that together replace all those with a key."""
+    """Like `store`, for several rows that together replace all those with a key.
+
+    A row that another machine has measured names its own origin.
+    """
     with _changing(name, folder) as rows:
         rows[:] = [row for row in rows if not find([row], **key)]
-        rows += [{**row, "command": command, **origin()} for row in new]
+        rows += [{**origin(), **row, "command": command} for row in new]
 
 
 def discard_skipped(name: str, folder: Path = FOLDER, **wanted: Any) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import ctypes
+import itertools
 import json
 import math
 import os
@@ -51,6 +52,8 @@ ABOUT = "Reno, buckets of 0.5 ms up to 200 Mbit/s and of 4 ms above"
 TOOLS = {"ip": "iproute2", "tc": "iproute2", "sysctl": "procps", "cc": "gcc"}
 """What a lab calls, and the package that has it. Only the relay needs `cc`."""
 CLONE_NEWNET = 0x40000000
+
+_lab_numbers = itertools.count()
 
 
 @dataclass(frozen=True)
@@ -134,8 +137,9 @@ class Lab:
         for tool in TOOLS:
             if shutil.which(tool) is None and (tool != "cc" or self._relayed):
                 raise _missing(tool)
-        self.names = [f"{PREFIX}-{os.getpid()}-{i}" for i in range(self.hosts)]
-        self.switch = f"{PREFIX}-{os.getpid()}-switch"
+        prefix = f"{PREFIX}-{os.getpid()}-{next(_lab_numbers)}"
+        self.names = [f"{prefix}-{i}" for i in range(self.hosts)]
+        self.switch = f"{prefix}-switch"
 
     def __enter__(self) -> Lab:
         sweep()

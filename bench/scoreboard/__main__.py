@@ -3,8 +3,11 @@
     sudo python -m bench.scoreboard --data BANKING77              # all jobs, in about an hour
     sudo python -m bench.scoreboard lora demo --seeds 0 1 2       # medians of interleaved runs
 
-BANKING77 holds that dataset's train.csv and test.csv. The new figures replace the stored ones of
-their jobs, unless --keep is given. Run nothing beside this. Needs root on Linux.
+BANKING77 holds that dataset's train.csv and test.csv. The jobs named gpu-* are skipped without a
+GPU, and read the folder that --gpu-data names; see gpu/README.md.
+
+The new figures replace the stored ones of their jobs, unless --keep is given. Run nothing beside
+this. Needs root on Linux.
 """
 
 from __future__ import annotations
@@ -17,18 +20,31 @@ from pathlib import Path
 
 import torch
 
-from bench import pages, stored
+from bench import gpu_rows, pages, stored
 from bench.netlab.jobs import compile_kernels
 from bench.scoreboard import page
 from bench.scoreboard.host import on_quiet_host
-from bench.scoreboard.jobs import JOBS, RealJob
+from bench.scoreboard.jobs import JOBS, GpuJob, RealJob
 from bench.scoreboard.measure import measure
 from thinwire.cli.signals import run_program
 
 COMMAND = "python -m bench.scoreboard"
 
 
-def measure_all(names: Sequence[str], seeds: Sequence[int], data: Path, keeps: bool) -> None:
+def _measure_on_gpu(name: str, seeds: Sequence[int], data: Path, keeps: bool) -> list[stored.Row]:
+    if not torch.cuda.is_available():
+        print(f"{name} is skipped, since this machine has no GPU")
+        return []
+    with on_quiet_host(name):
+        rows = [row for seed in seeds for row in gpu_rows.measure(name, seed, data)]
+    if not keeps:
+        gpu_rows.store(rows)
+    return rows
+
+
+def measure_all(
+    names: Sequence[str], seeds: Sequence[int], data: Path, gpu_data: Path, keeps: bool
+) -> None:
     torch.set_num_threads(1)
     compile_kernels()
     stored.origin()
@@ -36,6 +52,9 @@ def measure_all(names: Sequence[str], seeds: Sequence[int], data: Path, keeps: b
     rows: list[stored.Row] = []
     try:
         for name in names:
+            if isinstance(JOBS[name], GpuJob):
+                rows += _measure_on_gpu(name, seeds, gpu_data, keeps)
+                continue
             with on_quiet_host(name):
                 job_rows = [
                     {"job": name, "method": method, "seed": seed, **figures}
@@ -57,6 +76,7 @@ def main() -> int:
     )
     parser.add_argument("jobs", nargs="*", metavar="JOB", help=f"some of {', '.join(JOBS)}")
     parser.add_argument("--data", type=Path, default=Path("data/text/banking77"))
+    parser.add_argument("--gpu-data", type=Path, default=Path("data"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--keep", action="store_true", help="only compare, and store nothing")
     asked = parser.parse_args()
@@ -70,7 +90,7 @@ def main() -> int:
         parser.error("the machines are network namespaces, which need root; run this with sudo")
     return run_program(
         page.NAME,
-        lambda: measure_all(names, asked.seeds, asked.data, asked.keep),
+        lambda: measure_all(names, asked.seeds, asked.data, asked.gpu_data, asked.keep),
         "the jobs that have ended are listed above",
     )
 

@@ -9,6 +9,8 @@ ALONE = "one machine"
 THINWIRE = "thinwire"
 DDP = "DDP"
 POWERSGD = "DDP with PowerSGD"
+FLOAT16 = "DDP with float16"
+BARE = "a bare exchange"
 LIMIT = "the host's limit"
 FIXED_SHARE = 0.2
 """The share of a GPU's pass that does not shrink with its samples, in the jobs on two machines."""
@@ -72,7 +74,25 @@ class ScaledJob(NamedTuple):
         return 1 / (self.fixed + (1 - self.fixed) / self.machines)
 
 
-Job = RealJob | ScaledJob
+class GpuJob(NamedTuple):
+    """A training on two machines that share one GPU; see gpu/measure.py.
+
+    Args:
+        label: its name on the page.
+        model: a key of `MODELS` in gpu/models.py.
+        loop: a key of `LOOPS` in gpu/loops.py.
+        steps: the steps of a whole run.
+        rates: the bits per second of each link on which it is timed.
+    """
+
+    label: str
+    model: str
+    loop: str
+    steps: int
+    rates: Sequence[float] = (1e9, 10e9)
+
+
+Job = RealJob | ScaledJob | GpuJob
 _LORA = ScaledJob("LoRA, 40M", 40e6, 4.0, steps=24, fixed=0.0)
 _QLORA = ScaledJob(
     "QLoRA of an 8B model",
@@ -97,6 +117,11 @@ JOBS: dict[str, Job] = {
     "minilm-100m": RealJob("MiniLM on Banking77", "banking", 100e6, (THINWIRE, POWERSGD)),
     "lan-8": _LORA._replace(machines=8, pace=3.0),
     "lan-16": _LORA._replace(machines=16, pace=8.0),
+    "gpu-bert": GpuJob("BERT-base on Banking77", "bert", "plain", 300),
+    "gpu-resnet": GpuJob("ResNet-50 on CIFAR-10", "resnet", "counting", 240),
+    "gpu-gpt2": GpuJob("GPT-2", "gpt2", "plain", 90),
+    "gpu-whisper": GpuJob("Whisper-small", "whisper", "plain", 48),
+    "gpu-lora": GpuJob("LoRA on a Llama of 1.1B", "lora", "plain", 24),
     "qlora": _QLORA,
     "yolo": _YOLO,
     "resnet": _RESNET,

@@ -16,7 +16,7 @@ from bench.headline import headline_page, run
 from bench.lan import paced_script
 from bench.lan.run import Scaled, run_on_lab
 from bench.netlab import jobs
-from bench.scoreboard.jobs import ALONE, DDP, LIMIT, POWERSGD, THINWIRE, Job, RealJob, ScaledJob
+from bench.scoreboard.jobs import ALONE, DDP, LIMIT, POWERSGD, THINWIRE, RealJob, ScaledJob
 from bench.stored import Row
 from thinwire.base import units
 
@@ -35,7 +35,7 @@ MIN_DDP_STEPS = 4
 """DDP is steady from its third step on, so its runs take about so long, and so many steps."""
 
 
-def measure(job: Job, seed: int, data: Path) -> Iterator[tuple[str, Row]]:
+def measure(job: RealJob | ScaledJob, seed: int, data: Path) -> Iterator[tuple[str, Row]]:
     """Yields each method with its figures. `data` is the folder of Banking77."""
     if isinstance(job, ScaledJob):
         for method in job.methods:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
+from bench.scoreboard import gpu_page
 from bench.scoreboard.jobs import (
     ALONE,
     DDP,
@@ -129,13 +131,14 @@ def page(rows: Sequence[Row]) -> list[str]:
         "# Scoreboard",
         ABOUT,
         f"![The speedup of thinwire and of DDP over one machine, for each job]({NAME}.png)",
+        *gpu_page.section(rows),
         "## Real jobs on two machines",
         REAL,
         table(real_head, real),
         "## Scale models of GPU jobs",
         SCALED,
         table((*scaled_head, "runs"), scaled),
-        source(rows),
+        source([row for row in rows if "part" not in row]),
     ]
 
 
@@ -146,24 +149,43 @@ def _relative_loss(rows: Sequence[Row], name: str, method: str) -> float:
     return 1 / figure_of(rows, name, method, "learned")
 
 
+class _Result(NamedTuple):
+    """A method's speedup, and its loss over one machine's."""
+
+    speedup: float
+    loss: float | None
+
+
+def _results(rows: Sequence[Row]) -> dict[tuple[str, str], _Result]:
+    """Returns the result of each job and method. A GPU job's name is followed by its link."""
+    results = {}
+    for name, method in ((row["job"], row["method"]) for row in rows if "part" not in row):
+        loss = _relative_loss(rows, name, method)
+        results[name, method] = _Result(figure_of(rows, name, method), loss)
+    for each in gpu_page.settings_in(rows):
+        name = f"{each.job}, {format_rate(each.rate)}" if each.rate else each.job
+        loss = each.over_one_machine(rows, "loss")
+        results[name, each.method] = _Result(each.speedup(rows), loss)
+    return results
+
+
 def comparison(rows: Sequence[Row], earlier: Sequence[Row]) -> str:
     """Returns a line for each new figure, with the stored one, and a mark if thinwire's fell."""
-    line = "{:<13}{:<19}{:>8}{:>8}{:>8}{:>8}  {}".format
+    line = "{:<24}{:<19}{:>8}{:>8}{:>8}{:>8}  {}".format
     lines = [line("job", "method", "speedup", "stored", "loss", "stored", "")]
-    for name, method in dict.fromkeys((row["job"], row["method"]) for row in rows):
-        speedup = figure_of(rows, name, method)
-        loss = _relative_loss(rows, name, method)
-        cells = [f"{speedup:.2f}x", "", f"{loss:.3f}", "", ""]
-        if find(earlier, job=name, method=method):
-            stored_speedup = figure_of(earlier, name, method)
-            stored_loss = _relative_loss(earlier, name, method)
-            is_slower = speedup < (1 - MAX_FALL) * stored_speedup
-            is_worse = loss > (1 + MAX_LOSS_RISE) * stored_loss
-            cells[1] = f"{stored_speedup:.2f}x"
-            cells[3] = f"{stored_loss:.3f}"
-            cells[4] = "FALLEN" if method == THINWIRE and (is_slower or is_worse) else ""
-        lines.append(line(name, method, *cells))
+    stored_results = _results(earlier)
+    for (name, method), new in _results(rows).items():
+        old = stored_results.get((name, method))
+        speedups = [f"{each.speedup:.2f}x" if each else "" for each in (new, old)]
+        losses = [f"{each.loss:.3f}" if each and each.loss else "" for each in (new, old)]
+        has_fallen = method == THINWIRE and old is not None and _has_fallen(new, old)
+        lines.append(line(name, method, *speedups, *losses, "FALLEN" if has_fallen else ""))
     return "\n".join(each.rstrip() for each in lines)
+
+
+def _has_fallen(new: _Result, old: _Result) -> bool:
+    is_worse = bool(new.loss and old.loss and new.loss > (1 + MAX_LOSS_RISE) * old.loss)
+    return is_worse or new.speedup < (1 - MAX_FALL) * old.speedup
 
 
 def draw(rows: Sequence[Row], file: Path) -> None:

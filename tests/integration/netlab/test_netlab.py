@@ -147,7 +147,7 @@ def test_what_a_killed_lab_left_is_swept(tmp_path: Path) -> None:
     assert left_behind(process.pid, script)["namespaces"] == 2
     with lab("sweep") as sweeper:
         said, _ = sweeper.communicate(timeout=60)
-    assert f"removed twlab-{process.pid}-0" in said
+    assert f"removed twlab-{process.pid}-0-0" in said
     assert left_behind(process.pid, script) == NOTHING
 
 
