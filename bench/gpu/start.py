@@ -13,6 +13,8 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 SITE = HERE / "site"
+OLDEST_PYTHON = (3, 12, 3)
+"""Earlier releases of 3.12 start no thread once a script has ended, and a run would then hang."""
 
 
 def normalized(name: str) -> str:
@@ -34,6 +36,8 @@ def extend(variable: str, *values: object) -> None:
 
 
 if __name__ == "__main__":
+    if sys.version_info < OLDEST_PYTHON:
+        sys.exit(f"thinwire needs Python 3.12.3 or newer, and this is {sys.version.split()[0]}")
     if not SITE.exists():
         unpack_wheels()
     extend("PYTHONPATH", os.environ.get("PYTHONPATH"), SITE, HERE)
