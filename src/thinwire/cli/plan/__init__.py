@@ -59,8 +59,7 @@ def plan(
         bool,
         typer.Option(
             "--allow-writes",
-            help="Run the command without asking, even if it could change files that the plan "
-            "cannot protect.",
+            help="Let the command change files outside its private copy, and do not ask first.",
         ),
     ] = False,
     params: Annotated[

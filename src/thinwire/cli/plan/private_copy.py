@@ -3,7 +3,8 @@
 The files are those of the working folder, and any others that the command names or links to. Where
 the system allows it, an overlay *covers* each such folder, which is a copy that takes no time; see
 base/platforms/overlay.py. Elsewhere, the files are copied, and those that would take too long are
-linked. A linked path is *exposed*, since the command could write through the link.
+linked. Where the system allows it, the command is also *confined*: any other write fails, also one
+through such a link; see writable.py.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from thinwire.base.platforms.landlock import confined_command
 from thinwire.base.platforms.overlay import can_cover, covered_command
 from thinwire.cli.hosts.mirror import is_environment
 from thinwire.cli.hosts.paths import (
@@ -26,13 +28,14 @@ from thinwire.cli.hosts.paths import (
     is_within,
     named_path,
     nearest_folder,
-    outermost,
     python_path,
     source_paths,
     source_texts,
     with_paths,
 )
 from thinwire.cli.hosts.variables import is_of_machine, variables_read
+from thinwire.cli.plan.writable import writable_folders
+from thinwire.coordination.machine.inputs import is_in_host_copy
 from thinwire.errors import ConfigError
 
 MAX_COPIED_BYTES = 1 << 29
@@ -49,18 +52,20 @@ class PrivateCopy:
     Args:
         command: the training command.
         scratch: an empty temporary folder.
+        is_confined: whether the command may write only to the copy; see `can_confine`.
 
     Attributes:
         command: the command, whose paths lead into the copy.
         folder: the folder in which the command must run.
         variables: the environment variables that the command needs in addition.
-        exposed: the user's paths that the command could still change.
+        is_confined: see above.
 
     Raises:
         ConfigError: the copy cannot be written.
     """
 
-    def __init__(self, command: Sequence[str], scratch: Path) -> None:
+    def __init__(self, command: Sequence[str], scratch: Path, is_confined: bool) -> None:
+        self.is_confined = is_confined
         self._scratch = scratch
         sources = source_texts(command)
         names = (name for name in variables_read(sources, command) if not is_of_machine(name))
@@ -72,9 +77,8 @@ class PrivateCopy:
         paths = [folder, *packages, *(named.path for named in (*passed, *fixed))]
 
         self._covered: list[Path] = []
-        linked: list[Path] = []
         if can_cover(folder, scratch):
-            linked = [*_link_targets(folder)]
+            linked = _link_targets(folder)
             for each in sorted({nearest_folder(path.resolve()) for path in (*paths, *linked)}):
                 if not (is_of_system(each) or self._is_covered(each)) and can_cover(each, scratch):
                     self._covered.append(each)
@@ -88,18 +92,22 @@ class PrivateCopy:
         imports = [*map(self._private, packages), *python_path()]
         self.variables["PYTHONPATH"] = os.pathsep.join(map(str, imports))
 
-        # No copy helps where the source or a link leads to the original.
-        originals = [*linked]
+        # No copy helps where the source names the original by an absolute path.
         for named in fixed:
             if named.is_relative and self.folder != folder:
                 self._private(named.path)
-            elif named.path.exists() or named.is_output:
-                originals.append(named.path)
-        uncovered = (path for path in originals if not self._is_covered(path))
-        self.exposed = outermost(filter(_is_writable, [*self._tree.linked, *uncovered]))
+        self._writable = [scratch, *self._covered]
+        if is_confined:
+            # A host's working folder lies in its cache, and is a copy already.
+            protected = [Path.home()] if is_in_host_copy(folder) else [Path.home(), folder]
+            self._writable += writable_folders(protected)
+            if not is_within(scratch.parent, self._writable):
+                self.variables["TMPDIR"] = str(scratch)
 
     def wrapping(self, words: Sequence[str]) -> list[str]:
-        """Returns a command that runs some words with the overlays."""
+        """Returns a command that runs some words with the overlays, and confined if they are."""
+        if self.is_confined:
+            words = confined_command(words, self._writable)
         return covered_command(words, self._covered, self._scratch)
 
     def _is_covered(self, path: Path) -> bool:
@@ -214,7 +222,3 @@ def _link_targets(folder: Path) -> Iterator[Path]:
                     yield target
             elif entry.is_dir() and not is_environment(Path(entry)):
                 pending.append(Path(entry))
-
-
-def _is_writable(path: Path) -> bool:
-    return os.access(path if path.exists() else nearest_folder(path), os.W_OK)

@@ -15,6 +15,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from thinwire.base.platforms.landlock import can_confine
 from thinwire.base.text import one_line
 from thinwire.cli.hosts.group import Hosts
 from thinwire.cli.hosts.messages import Start
@@ -23,15 +24,17 @@ from thinwire.cli.hosts.ssh import HOST_TRIAL, HostOptions
 from thinwire.cli.hosts.variables import without_trackers
 from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.invitation import VARIABLE as INVITATION
-from thinwire.cli.old_runs import shortest
 from thinwire.cli.output import bars
 from thinwire.cli.plan.private_copy import PrivateCopy
-from thinwire.coordination.machine.inputs import is_in_host_copy
+from thinwire.cli.plan.writable import refused_path
 from thinwire.coordination.machine.trial import VARIABLE, TrialResult
 from thinwire.errors import ConfigError
 
 TASK = "timing the command"
-MAX_NAMED = 8
+UNCONFINED = (
+    "the command runs in a copy of the working folder, but this system cannot keep it from "
+    "changing large files, or files outside that folder"
+)
 SHOWN_LINES = 12
 """The number of last lines that are shown of a command that has failed."""
 NO_STEPS = (
@@ -64,9 +67,7 @@ def measure_command(
     """
     with ExitStack() as stack:
         scratch = stack.enter_context(_scratch_folder())
-        copy = PrivateCopy(command, scratch)
-        if not allows_writes:
-            _ask_about(copy.exposed)
+        copy = _private_copy(command, scratch, allows_writes)
         hosts = None
         if options.names:
             workspace = Workspace(command, options.included, options.variables)
@@ -87,19 +88,19 @@ def _scratch_folder() -> Iterator[Path]:
         yield Path(folder).resolve()
 
 
-def _ask_about(exposed: Sequence[Path]) -> None:
-    """Raises a ConfigError unless the user agrees that the command may change these paths."""
-    if not exposed:
-        return
-    names = [one_line(shortest(path)) for path in exposed[:MAX_NAMED]]
-    if len(exposed) > MAX_NAMED:
-        names.append(f"and {len(exposed) - MAX_NAMED} more")
-    risk = f"the plan cannot keep the command from changing {', '.join(names)}"
-    if sys.stdin.isatty():
-        print(f"thinwire: {risk}. Run it anyway? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() in ("y", "yes"):
-            return
-    raise ConfigError(f"{risk}. If the command only reads there, add --allow-writes")
+def _private_copy(command: Sequence[str], scratch: Path, allows_writes: bool) -> PrivateCopy:
+    """Returns a confined copy, unless the user agrees that the command may write elsewhere."""
+    is_confined = not allows_writes and can_confine()
+    if not (is_confined or allows_writes or _is_agreed()):
+        raise ConfigError(f"{UNCONFINED}. If it changes nothing else, add --allow-writes")
+    return PrivateCopy(command, scratch, is_confined)
+
+
+def _is_agreed() -> bool:
+    if not sys.stdin.isatty():
+        return False
+    print(f"thinwire: {UNCONFINED}. Run it anyway? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _run_trial(copy: PrivateCopy, scratch: Path) -> TrialResult:
@@ -117,8 +118,14 @@ def _run_trial(copy: PrivateCopy, scratch: Path) -> TrialResult:
         launcher = subprocess.Popen(words, cwd=copy.folder, env=variables, stdout=log, stderr=log)
         code = _wait_for(launcher)
     if code:
-        lines = log_file.read_text(errors="replace").splitlines()
-        print(*lines[-SHOWN_LINES:], sep="\n", file=sys.stderr)
+        ending = "\n".join(log_file.read_text(errors="replace").splitlines()[-SHOWN_LINES:])
+        print(ending, file=sys.stderr)
+        if copy.is_confined and (path := refused_path(ending)):
+            raise ConfigError(
+                f"the command has tried to change {one_line(path)}, but a plan may write only to "
+                "its private copy. Give the command an output folder inside the working folder, "
+                "or let it change that path with --allow-writes"
+            )
         raise ConfigError(f"the command has failed with exit code {code}, so there is no plan")
     if not result_file.exists():
         raise ConfigError(NO_STEPS)
@@ -150,10 +157,7 @@ def host_trial(
 ) -> None:
     """Run a trial for `thinwire plan --hosts` on this machine."""
     with _scratch_folder() as scratch:
-        copy = PrivateCopy(command, scratch)
-        if not allow_writes:  # A host's own working folder is a copy already.
-            _ask_about([path for path in copy.exposed if not is_in_host_copy(path)])
-        typer.echo(_run_trial(copy, scratch).text)
+        typer.echo(_run_trial(_private_copy(command, scratch, allow_writes), scratch).text)
 
 
 def _start_trials(hosts: Hosts, allows_writes: bool) -> list[tuple[float, float]]:
