@@ -12,8 +12,8 @@ from thinwire.base.encryption import make_key_file, read_key_file
 from thinwire.base.files import whole, written
 from thinwire.base.store import FolderStore
 from thinwire.cli.invite import key_of_listener
-from thinwire.cli.listener_key import KEY_FILE
 from thinwire.cli.old_runs import set_aside
+from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from tests.script.join_jobs import enter
 from thinwire.base.log import LOG
-from thinwire.script.join_mode.optimizers import step_counter
+from thinwire.script.join_mode.optimizers import ratio_check
 from thinwire.script.libraries.torch import follower
 
 
@@ -35,7 +35,7 @@ def run(me, size, left_out):
 
     machine, _ = enter(me, (size, size), H=8, own_data=True)
     # The idioms compare warnings, and this one depends on the clock.
-    step_counter.MIN_SPEEDUP_TO_WARN = math.inf
+    ratio_check.MIN_SPEEDUP_TO_WARN = math.inf
     idioms.MACHINE, idioms.MACHINES, sys.argv[1:] = machine, 2, [me.folder]
     if size == 1:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -41,11 +41,13 @@ class StartedMachines(NamedTuple):
     Args:
         names: the host name of each machine, by its number. The user's own machine is the first.
         own: the number of this process's machine.
+        started_at: the time at which the user's command has started, by that machine's clock.
         job: the kind of job that their ranks form; None in join mode.
     """
 
     names: Sequence[str]
     own: int
+    started_at: float = 0.0
     job: JobKind | None = None
 
     def variables(self) -> dict[str, str]:

@@ -11,7 +11,9 @@ from contextlib import ExitStack, suppress
 from thinwire.base.command import command_options, started_machines
 
 LOG = logging.getLogger("thinwire")
-_MACHINES = re.compile(r"\b[Mm]achine (\d+)\b(?! of \d)|\b[Mm]achines \[?(\d+(?:, \d+)*)\b\]?")
+_MACHINES = re.compile(
+    r"\b[Mm]achine (\d+)\b(?! of \d)|\b[Mm]achines \[?(\d+(?:(?:, | and )\d+)*)\b\]?"
+)
 
 
 def detail(text: str, *values: object) -> None:
@@ -30,19 +32,29 @@ def with_host_names(text: str, names: Sequence[str]) -> str:
     Example:
         >>> with_host_names("machine 1 waits for machines [0, 2]", ["desk", "pc2", "pc3"])
         'pc2 waits for desk, pc3'
+        >>> with_host_names("machines 0 and 1 differ", ["desk", "pc2"])
+        'desk and pc2 differ'
     """
 
     def replace(match: re.Match[str]) -> str:
-        numbers = [int(number) for number in (match[1] or match[2]).split(", ")]
-        return ", ".join(names[n] for n in numbers) if max(numbers) < len(names) else match[0]
+        numbers = match[1] or match[2]
+        if max(map(int, re.findall(r"\d+", numbers))) >= len(names):
+            return match[0]
+        return re.sub(r"\d+", lambda number: names[int(number[0])], numbers)
 
     return _MACHINES.sub(replace, text)
 
 
+def with_own_names(text: str) -> str:
+    """Applies `with_host_names` if `--hosts` has started this process's run."""
+    machines = started_machines()
+    return text if machines is None else with_host_names(text, machines.names)
+
+
 def _name_machines(record: logging.LogRecord) -> bool:
     # The protocols that write the messages know a machine only by its number.
-    if (machines := started_machines()) is not None:
-        record.msg = with_host_names(record.getMessage(), machines.names)
+    if started_machines() is not None:
+        record.msg = with_own_names(record.getMessage())
         record.args = ()
     return True
 

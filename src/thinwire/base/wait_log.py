@@ -11,6 +11,7 @@ LONG_WAIT = 25.0
 """The seconds after which a wait is first logged."""
 MAX_LINE_INTERVAL = 600.0
 """The maximum seconds between two log lines about a wait; the interval doubles after each line."""
+BEGIN_WITHOUT = "To begin without a host, press Ctrl-C, and leave it out of --hosts"
 
 
 class WaitLog:

@@ -18,7 +18,6 @@ from thinwire.cli.addresses import addresses_of
 from thinwire.cli.invitation import VARIABLE, Invitation
 from thinwire.cli.listener_key import (
     ADDRESS_FILE,
-    KEY_FILE,
     remember,
     replace_remembered,
     secret_of_directory,
@@ -26,6 +25,7 @@ from thinwire.cli.listener_key import (
 from thinwire.cli.old_runs import OLD, set_aside, shortest
 from thinwire.cli.place import run_folder_here
 from thinwire.cli.shells import command_line, for_any_machine, quoted
+from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import Address
 

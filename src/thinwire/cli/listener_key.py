@@ -14,7 +14,6 @@ from thinwire.base.encryption import SECRET, make_key_file, read_key_file, repla
 from thinwire.base.files import make_folder
 from thinwire.errors import ConfigError
 
-KEY_FILE = ".key"
 ADDRESS_FILE = ".address"
 
 

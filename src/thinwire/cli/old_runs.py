@@ -10,7 +10,8 @@ from pathlib import Path
 
 from thinwire.base.files import PRIVATE, make_folder, write_durably
 from thinwire.base.platforms import native
-from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.cli.listener_key import ADDRESS_FILE
+from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 
 OLD = ".old-"

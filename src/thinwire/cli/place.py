@@ -25,9 +25,10 @@ from thinwire.cli.invitation import (
     looks_like_invitation,
     take_from_environment,
 )
-from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.cli.listener_key import ADDRESS_FILE
 from thinwire.cli.old_runs import OLD
 from thinwire.cli.reach import find_listener
+from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import HOST_AND_PORT, SCHEME, Address
 

@@ -6,12 +6,17 @@ and its options reach the script through environment variables.
 
 from __future__ import annotations
 
+import os
+import re
+import shutil
+from itertools import takewhile
 from pathlib import Path
 from typing import Annotated, NoReturn
 
 import typer
 
 from thinwire.base.command import SETTINGS
+from thinwire.base.text import brief
 from thinwire.cli.hosts.ssh import HostOptions
 from thinwire.cli.invitation import take_from_environment
 from thinwire.cli.modes.checks import check_settings
@@ -96,6 +101,15 @@ def run(
             "--fresh",
             help="Start a new run, even if the command has not changed. Pass this with --listen. "
             "The old run is kept in another folder.",
+        ),
+    ] = False,
+    continues: Annotated[
+        bool,
+        typer.Option(
+            "--continue",
+            help="Go on from the state that the stopped run has stored. Your script then passes "
+            "through the earlier steps without training. By default it starts as it would on one "
+            "machine: from its own checkpoint, or from the beginning.",
         ),
     ] = False,
     log: Annotated[
@@ -280,6 +294,7 @@ def run(
     for name, value in (("--machines", machines), ("--machine", machine), ("--key", key)):
         if hosts is not None and value is not None:
             raise ConfigError(f"--hosts counts and invites its machines itself; leave out {name}")
+    _check_place_of_hosts(command, hosts)
     request = RunRequest(
         command=command,
         script=script,
@@ -288,6 +303,7 @@ def run(
         join=join,
         machines=machines,
         fresh=fresh,
+        continues=continues,
         sync=sync,
         batch=batch,
         own_data=own_data,
@@ -304,6 +320,18 @@ def run(
     if dry_run:
         _list_workspace(request)
     _dispatch(request)
+
+
+def _check_place_of_hosts(command: list[str], hosts: str | None) -> None:
+    """Raises a ConfigError if a host has become the command's program."""
+    words = [*takewhile(lambda word: not shutil.which(word), command)]
+    are_hosts = all(re.fullmatch(r"\w[\w@.:~/,-]*", w) and not os.path.exists(w) for w in words)
+    if hosts is not None and 0 < len(words) < len(command) and are_hosts:
+        names = ",".join(word.strip(",") for word in (hosts, *words))
+        raise ConfigError(
+            f"{brief(words[0])} is no program here. If it is a host, separate the hosts with "
+            f"commas only, as in --hosts {names}"
+        )
 
 
 def _dispatch(request: RunRequest) -> NoReturn:

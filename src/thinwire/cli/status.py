@@ -42,8 +42,16 @@ def status(
     with --machine or --machines, it is 3 if any machine has failed, is hung or
     is away.
     """
+    from thinwire.cli.job.record import JobRecord
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL
 
+    while place is None and (job := JobRecord.read()) is not None:
+        state = job.state
+        fields = {"state": state, "method": job.method, "step": job.last_step()}
+        echo(json.dumps(fields) if as_json else job.headline())
+        if not watch or state != "running":
+            raise typer.Exit(0 if state in ("running", "finished") else UNHEALTHY)
+        time.sleep(HEARTBEAT_INTERVAL)
     registry = open_run(str(run_folder_here()) if place is None else place, key)
     summary = overview(registry)
     while True:
@@ -75,12 +83,20 @@ def stop(place: PlaceOrHere = None, key: Key = None) -> None:
     """Stop all machines of a run, and wait until they have stopped.
 
     After a last exchange, each script receives SIGTERM so that it can save, and
-    each `thinwire run` exits with 0. To resume, run the same commands again.
+    each `thinwire run` exits with 0. To go on from the run's stored state, run the
+    same commands again, with --continue on the listener.
     """
+    from thinwire.cli.job.record import JobRecord
     from thinwire.cli.join.failover import Service
     from thinwire.cli.join.heartbeat import BY_REQUEST, ENDED
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
+    if place is None and (job := JobRecord.read()) is not None:
+        if (launcher := job.launcher()) is not None:
+            launcher.terminate()
+            launcher.wait()
+        echo((JobRecord.read() or job).headline())
+        return
     registry = open_run(str(run_folder_here()) if place is None else place, key)
     registry.call(registry.poll, 0)
     if registry.call(registry.finisher, 0) is not None and not registry.alive(
@@ -97,7 +113,8 @@ def stop(place: PlaceOrHere = None, key: Key = None) -> None:
         for machine, heartbeat in heartbeats.items():
             if heartbeat.state in ENDED and machine not in ended_machines:
                 ended_machines.add(machine)
-                echo(f"machine {machine} has {heartbeat.state} at step {heartbeat.step:,}")
+                name = heartbeat.name or f"machine {machine}"
+                echo(f"{name} has {heartbeat.state} at step {heartbeat.step:,}")
         if all(heartbeat.state in (*ENDED, "silent") for heartbeat in heartbeats.values()):
             break
         time.sleep(HEARTBEAT_INTERVAL / 10)
@@ -120,8 +137,10 @@ def stop(place: PlaceOrHere = None, key: Key = None) -> None:
         absent_machines.remove(machine)
         echo(f"the listener, machine {machine}, is away; start it only together with the others")
     if absent_machines:
-        echo(f"machines {absent_machines} are away; each will exit with 0 when it is started next")
-    echo("the run is stopped, and the same commands continue it")
+        names = ", ".join(heartbeats[m].name for m in absent_machines if heartbeats[m].name)
+        away = names or f"machines {absent_machines}"
+        echo(f"{away} are away; each will exit with 0 when it is started next")
+    echo("the run is stopped, and the same commands continue it, with --continue on the listener")
 
 
 def open_run(place: str | None, key: Path | None) -> Registry:

@@ -18,10 +18,13 @@ from typing import Any
 from thinwire.base.callers import package_of
 from thinwire.base.command import command_options
 from thinwire.base.ending import is_lost_rank
+from thinwire.base.log import with_own_names
 from thinwire.errors import AFTER_LOSS, ThinwireError, TransportError
 from thinwire.transport.ranks.lanes import reason_of
 
-DEFAULT_HOOK_PACKAGES = ("sys", "torch", "exceptiongroup", "typer", "apport_python_hook")
+DEFAULT_HOOK_PACKAGES = (
+    "sys", "torch", "exceptiongroup", "typer", "apport_python_hook", "thinwire_startup",
+)  # fmt: skip
 """Packages that install a `sys.excepthook` without the script asking for one."""
 _IMPORT = re.compile(r"\s*(import|from)\b.*\bthinwire\b")
 
@@ -37,7 +40,7 @@ def install_excepthook() -> None:
         if not is_lost_rank(error):
             is_thinwire_error = isinstance(error, ThinwireError)
             if is_thinwire_error and command_options() and not _script_imports_thinwire(trace):
-                sys.stderr.write(f"thinwire: {error}\n")
+                sys.stderr.write(f"thinwire: {with_own_names(str(error))}\n")
                 if command_options().get("join"):
                     # torch can abort if only Python's last collection frees a step's tensors.
                     atexit.register(traceback.clear_frames, trace)

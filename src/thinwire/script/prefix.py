@@ -27,6 +27,10 @@ def in_torch(module: Any) -> None:
     from thinwire.base.private_apis.torch import around_new_workers
     from thinwire.script.libraries import torch
 
+    if job_of_hosts():
+        from thinwire.script.ddp_mode.inputs import InputCheck
+
+        InputCheck()
     if job_of_hosts() == "hook":  # The script keeps DDP, and compresses its gradients itself.
         return
     ON_ROUNDS.append(_rounds_begin)
@@ -142,7 +146,7 @@ def _rounds_begin(optimizer: Any) -> None:
     takeover.cancel_warnings()
     install_excepthook()
     check_plug_in(optimizer)
-    if file := command_options().get("log"):
+    if file := command_options().get("log") or command_options().get("job_log"):
         from thinwire.runs.command import log_rounds
 
         log_rounds(optimizer, file)

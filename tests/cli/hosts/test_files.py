@@ -1,6 +1,7 @@
 """Git decides which files a host gets."""
 
 import os
+import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -125,4 +126,14 @@ def test_an_outer_link_is_followed_under_the_projects_patterns_and_an_inner_one_
 def test_a_repository_that_git_cannot_read_is_refused() -> None:
     write({".git": "gitdir: nowhere\n"})
     with pytest.raises(ConfigError, match="git says: not a git repository"):
+        listed()
+
+
+def test_a_git_that_fails_sends_nothing(monkeypatch, tmp_path) -> None:
+    write({".gitignore": "secret\n", "secret": ""})
+    failing = '#!/bin/sh\ncase "$*" in *check-ignore*) echo broken >&2; exit 1;; esac\n'
+    (tmp_path / "git").write_text(f'{failing}exec {shutil.which("git")} "$@"\n')
+    (tmp_path / "git").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    with pytest.raises(ConfigError, match="git says: broken"):
         listed()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.hosts.projects import write
-from thinwire.cli.hosts.mirror import MIN_COMPARED_BYTES, Mirror, digest_of
+from thinwire.cli.hosts.mirror import Mirror, digest_of
 from thinwire.cli.hosts.workspace import Workspace
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -57,10 +57,10 @@ def test_a_file_may_become_a_folder_and_a_link() -> None:
     assert os.readlink(folder / "b") == "d"
 
 
-def test_a_large_file_that_both_scripts_have_written_need_not_be_sent() -> None:
+def test_a_file_that_both_scripts_have_written_need_not_be_sent() -> None:
     mirror = update()
-    write({"model.pt": "1" * MIN_COMPARED_BYTES})
-    write({f"{mirror.folder}/model.pt": "1" * MIN_COMPARED_BYTES})
+    write({"model.pt": "1"})
+    write({f"{mirror.folder}/model.pt": "1"})
     os.utime("model.pt", (1, 1))
     assert new_mirror().wanted() == {"model.pt": digest_of(Path("model.pt"))}
 

@@ -141,3 +141,23 @@ def test_the_home_folder_and_missing_things_are_refused(monkeypatch) -> None:
 def test_a_wrong_list_of_hosts_is_refused(text) -> None:
     with pytest.raises(ConfigError, match="--hosts"):
         parse_hosts(text)
+
+
+def test_the_offline_settings_of_libraries_reach_the_hosts(monkeypatch) -> None:
+    names = ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_DATASETS_OFFLINE")
+    for name in names:
+        monkeypatch.setenv(name, "1")
+    assert Workspace(["python"]).environment.values.items() >= dict.fromkeys(names, "1").items()
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("--hosts pc2 pc3 sh a.sh", "as in --hosts pc2,pc3"),
+        ("python a.py --hosts pc2", "Put it first"),
+    ],
+)
+def test_misplaced_hosts_are_recognized(capsys, words, advice) -> None:
+    with pytest.raises(SystemExit):
+        main(["run", *words.split()])
+    assert advice in capsys.readouterr().err

@@ -117,6 +117,7 @@ def test_a_method_of_the_papers_trains_on_three_machines(lan, preset) -> None:
     assert "step 160 of 3 ranks" in output
     assert "has a key: True" in output
     assert "[pc" not in output
+    assert "finished, at step 1" in ended(lan.start("thinwire", "status"))
     first, *others = trained_models(lan)
     if preset in ("qsparse_local_sgd", "qprsgd_ring"):  # The other two leave each worker its own.
         assert all(map(first.equal, others))
@@ -164,6 +165,8 @@ def test_a_job_restarts_after_a_reboot_and_ends_with_ctrl_c(lan) -> None:
     line_with("starting 3 ranks", started.stdout)
     assert "step 6 of" in line_with("step ", started.stdout)
     assert (lan.copy_on("pc2") / "out" / "last.pt").exists()
+    assert "with the preset qprsgd_ring" in (status := ended(lan.start("thinwire", "status")))
+    assert "pc2, pc3: running" in status
     os.killpg(started.pid, signal.SIGINT)
     ended(started, -signal.SIGINT)
     until(lambda: lan.commands() == [])
@@ -177,6 +180,13 @@ def test_a_host_that_dies_ends_the_command_with_its_name(lan) -> None:
     lan.switch_off("pc2")
     assert ended(started, 2).endswith("the connection to pc2 is lost, which ends the job\n")
     until(lambda: lan.commands() == [])
+
+
+def test_a_host_without_the_desks_checkpoint_is_refused_with_its_name(lan) -> None:
+    (lan.project / "out").mkdir()
+    torch.save((150, torch.nn.Linear(8, 1).state_dict()), lan.project / "out" / "last.pt")
+    output = ended(lan.start(*RUN[:-1], "pc2", "--preset", "qprsgd_ring", "python", "train.py"), 2)
+    assert "lacks out/last.pt" in output.splitlines()[-1]
 
 
 def test_a_blocked_connection_is_named_before_anything_trains(lan) -> None:

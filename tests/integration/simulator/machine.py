@@ -103,6 +103,7 @@ class Command:
     def __init__(self, machine: Machine, launcher: Process) -> None:
         self.channel = MemoryChannel()
         self.stopped_by = 0
+        self.last_line = ""
         self.script: Script | None = None
         self._machine = machine
         self._launcher = launcher

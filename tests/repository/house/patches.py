@@ -88,8 +88,9 @@ PATCHES = {
         Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
         Patch(
             "`sys.excepthook`",
-            "reports a lost rank, and our errors, in one line",
-            "script.lost:install_excepthook",
+            "reports a lost rank, and our errors, in one line; hides our frames at Ctrl-C",
+            "script.lost:install_excepthook script.startup.thinwire_startup:_hide_frames_at_ctrl_c "
+            "script.startup.thinwire_startup:_without_own_frames",
         ),
     ],
     "`--join`, `--listen`": [
@@ -198,7 +199,7 @@ PATCHES = {
             "script.join_mode.progress.reporter:_wrap_signal_handlers",
         ),
         Patch(
-            "the default handlers of SIGINT and SIGTERM",
+            "the default handlers of SIGINT, SIGTERM and SIGHUP",
             "store the state of synchronous steps",
             "script.join_mode.synchronous.interrupt:_signal_arrives",
         ),

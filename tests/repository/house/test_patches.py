@@ -32,7 +32,7 @@ NO_PATCHES = {
     "base.platforms.windows_tree:run", "base.platforms.linux:limit_retransmissions",
     "transport.listener.stream:prepare", "transport.listener.login:_context",
     "transport.listener.login:_credentials", "base.log:_name_machines", "base.platforms.overlay:",
-    "script.join_mode.split.at_model.call:forward",
+    "script.join_mode.split.at_model.call:forward", "base.platforms.landlock:",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 

@@ -22,7 +22,7 @@ def watch(tmp_path, monkeypatch):
     for name in ("script", "channel"):
         (tmp_path / name).mkdir()
     monkeypatch.chdir(tmp_path / "script")
-    watch = CatchUpWatch(FolderChannel(tmp_path / "channel"))
+    watch = CatchUpWatch(FolderChannel(tmp_path / "channel"), machine=1)
     yield watch
     watch.end(0)
 

@@ -84,6 +84,11 @@ def remove(path: Path) -> None:
     path.unlink(missing_ok=True)
 
 
+def link(path: Path, target: Path) -> None:
+    """Makes a new path lead to an existing file or folder, without special rights."""
+    path.symlink_to(target)
+
+
 def overwrite(handle: int, data: bytes) -> None:
     """Writes at the start of an open file; several threads may do so at once."""
     os.pwrite(handle, data, 0)

@@ -6,9 +6,11 @@ import sys
 
 assert sys.platform == "win32"
 
+import _winapi
 import errno
 import msvcrt
 import os
+import shutil
 import signal
 import struct
 import subprocess
@@ -135,6 +137,16 @@ def remove(path: Path) -> None:
     with suppress(FileNotFoundError):
         _retried(lambda: os.rename(path, hidden))
         _retried(hidden.unlink)
+
+
+def link(path: Path, target: Path) -> None:
+    """Makes a junction or a hard link, since only administrators may create symbolic links."""
+    if target.is_dir():
+        _winapi.CreateJunction(str(target), str(path))
+    elif target.stat().st_dev == path.parent.stat().st_dev:
+        path.hardlink_to(target)
+    else:
+        shutil.copy2(target, path)
 
 
 def overwrite(handle: int, data: bytes) -> None:

@@ -27,6 +27,7 @@ from thinwire.base.platforms import native
 from thinwire.base.platforms.overlay import can_cover, covered_command
 from thinwire.cli.hosts.checks import count_gpus, failures_to_reach
 from thinwire.cli.hosts.messages import (
+    Compare,
     Contents,
     Echo,
     Environment,
@@ -124,7 +125,9 @@ def _prepare(mirror: Mirror, requests: IO[bytes], answers: IO[bytes]) -> Start |
     """Answers all messages before `Start`; returns None if the connection ends instead."""
     while True:
         request = read_message(requests)
-        if isinstance(request, Transfer):
+        if isinstance(request, Compare):
+            write_message(answers, Gathered([mirror.add_files(request.files)]))
+        elif isinstance(request, Transfer):
             mirror.set_aside(request.outdated_paths)
             mirror.receive(requests, request.equal_files)
             write_message(answers, Ready())

@@ -15,12 +15,14 @@ from pathlib import Path
 
 from thinwire.cli.hosts.git import Repository, repository_of
 from thinwire.cli.hosts.messages import Stamp
-from thinwire.cli.hosts.mirror import is_environment
 from thinwire.cli.hosts.paths import is_within
+from thinwire.coordination.machine.file_kinds import is_environment
 from thinwire.coordination.machine.inputs import has_output_name
 
 LOGS = "thinwire-logs"
 """The folder with each host's output."""
+FIRST_USE = Path(LOGS, ".gitignore")
+"""The time of this file is that of the first command with `--hosts` in the working folder."""
 _SECRET_NAME = re.compile(
     r"\.env(?!.*\.(example|sample|template|dist)$)([._-].*)?|.*\.env|\.envrc"
     r"|\.(netrc|pypirc|npmrc|git-credentials|ssh|aws|kaggle|gnupg)|kaggle\.json"
@@ -104,7 +106,7 @@ class Listing:
     def _without_secrets(self, paths: Iterable[Path]) -> list[Path]:
         kept_paths = []
         for path in paths:
-            if path not in self.files and _is_secret(path):
+            if path not in self.files and is_secret_file(path):
                 self.secrets.add(path)
             else:
                 kept_paths.append(path)
@@ -143,6 +145,13 @@ class Listing:
         return path.is_symlink() and path.exists() and is_within(path.resolve(), [project])
 
 
+def create_logs_folder() -> None:
+    """Creates the folder `LOGS`, which git ignores."""
+    if not FIRST_USE.exists():
+        FIRST_USE.parent.mkdir(exist_ok=True)
+        FIRST_USE.write_text("*\n")
+
+
 def _paths_by_git_name(paths: Iterable[Path], folder: Path) -> dict[str, Path]:
     """Returns each path below a folder by its name for git."""
     start = len(folder.parts)
@@ -162,7 +171,8 @@ def _is_for_output(path: Path) -> bool:
     return path.is_dir() and (has_output_name(path) or not _children(path))
 
 
-def _is_secret(path: Path) -> bool:
+def is_secret_file(path: Path) -> bool:
+    """Returns whether a file seems to hold a password or a private key."""
     if _SECRET_NAME.fullmatch(path.name):
         return True
     with suppress(OSError):

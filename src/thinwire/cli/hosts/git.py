@@ -94,7 +94,9 @@ def _git(folder: Path, *words: str, data: bytes = b"") -> str:
         raise ConfigError(
             f"--hosts asks git what to send, but cannot run it: {error.strerror}. Install git"
         ) from None
-    if done.returncode not in (0, 1):  # With 1, `check-ignore` says that nothing is ignored.
+    # With 1 and no message, `check-ignore` says that nothing is ignored.
+    ignores_nothing = "check-ignore" in words and done.returncode == 1 and not done.stderr
+    if done.returncode and not ignores_nothing:
         reason = done.stderr.decode(errors="replace").strip().removeprefix("fatal: ")
         raise ConfigError(
             f"--hosts asks git which files of {folder} to send, and git says: {reason}"

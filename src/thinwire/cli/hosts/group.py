@@ -19,8 +19,9 @@ from thinwire.base.files import lock, open_lock_of_machine
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.base.units import format_size
+from thinwire.base.wait_log import BEGIN_WITHOUT
 from thinwire.cli.addresses import WILDCARD_HOSTS
-from thinwire.cli.hosts.files import LOGS
+from thinwire.cli.hosts.files import LOGS, create_logs_folder
 from thinwire.cli.hosts.messages import Start
 from thinwire.cli.hosts.remote import SSH_FAILED, LoginRefused, RemoteHost
 from thinwire.cli.hosts.ssh import HostName
@@ -34,6 +35,8 @@ TUNNEL_PORTS = range(20_000, 32_000)
 """A tunnel begins at one of these ports of its host, which no system gives to outgoing calls."""
 BAR_AFTER = 1.0
 """Seconds after which a transfer gets a progress bar."""
+NAME_AFTER = 5.0
+"""Seconds after which the hosts that have not answered are named."""
 RECONNECT_INTERVAL = 5.0
 END_TIMEOUT = 30.0
 """Seconds within which the hosts must end by themselves, once the run has finished."""
@@ -102,6 +105,10 @@ class Hosts:
             ConfigError: a host cannot run the command. Each other such host has got its own line.
         """
         connections = [self._threads.submit(remote.connect) for remote in self.remotes]
+        wait(connections, NAME_AFTER)
+        pairs = zip(self.remotes, connections, strict=True)
+        if slow := [remote.name.login for remote, connection in pairs if not connection.done()]:
+            LOG.info("waiting for %s to answer. %s", ", ".join(slow), BEGIN_WITHOUT)
         errors = []
         for remote, connection in zip(self.remotes, connections, strict=True):
             try:
@@ -140,13 +147,14 @@ class Hosts:
 
     def start(self, make_start: Callable[[int], Start], reconnects: bool = False) -> None:
         """Starts a thinwire command on each host, given its index, and returns at once."""
-        Path(LOGS).mkdir(exist_ok=True)
-        Path(LOGS, ".gitignore").write_text("*\n")
+        create_logs_folder()
         for index, remote in enumerate(self.remotes):
             self.runs.append(self._threads.submit(self._run, remote, make_start(index), reconnects))
 
     def _run(self, remote: RemoteHost, start: Start, reconnects: bool) -> int:
         """Runs a host's command. With `reconnects`, it reruns one that was cut off or killed."""
+        with suppress(FileNotFoundError):  # It may say why the last command has failed.
+            remote.log_file.replace(f"{remote.log_file}.previous")
         with remote.log_file.open("wb", buffering=0) as log:
             code = remote.run(start, log)
             # A host that shuts down sends SIGTERM first. Its own launcher restarts other failures.
@@ -192,11 +200,11 @@ def _forwarding(tunnel: Address, listen: Address) -> str:
 
 def _transfer_in_words(remotes: Sequence[RemoteHost], workspace: Workspace) -> str:
     """Describes the files that any host lacks, and names the secrets that stay behind."""
-    paths = {path for remote in remotes for path in remote.lacking_files.values()}
+    paths = {p: r.size_of(name) for r in remotes for name, p in r.lacking_files.items()}
     sizes = Counter[str]()
-    for path in paths:
+    for path, size in paths.items():
         top, slash, _ = os.path.relpath(path).removeprefix(f"..{os.sep}").partition(os.sep)
-        sizes[top + slash] += workspace.listing.files[path][0]  # A stamp is (size, time).
+        sizes[top + slash] += size
     logins = ", ".join(remote.name.login for remote in remotes)
     text = f"the files on {logins} are up to date"
     if paths:

@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -28,9 +29,9 @@ from thinwire.cli.join.host import Command
 from thinwire.cli.join.options import JoinOptions
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import check_free
-from thinwire.cli.listener_key import KEY_FILE
 from thinwire.coordination.machine.channel import Status
-from thinwire.coordination.membership.rendezvous import SHAPES
+from thinwire.coordination.machine.file_kinds import KEY_FILE
+from thinwire.coordination.plans.shape import SHAPES
 from thinwire.errors import ConfigError
 
 CHECK_INTERVAL = 2.0
@@ -54,7 +55,7 @@ class HostMembers:
         self._earlier_heartbeats: Mapping[int, Heartbeat] = {}
         self.interrupt = hosts.interrupt
         self.end = hosts.end
-        os.environ.update(StartedMachines(self._names, own=0).variables())
+        os.environ.update(StartedMachines(self._names, 0, time.time()).variables())
 
     @contextmanager
     def beside(self, command: Command) -> Iterator[None]:

@@ -4,6 +4,7 @@
     agent    `Greeting`
     here     `Survey`
     agent    `Inventory`
+    here     `Compare`, answered by `Gathered` with the wanted files among them
     here     `Transfer`, followed by a tar archive
     agent    `Ready`
     here     any number of `Echo`, each followed by bytes, and answered by an `Echo` and bytes
@@ -93,6 +94,12 @@ class Inventory(NamedTuple):
     shared_folders: Sequence[str]
 
 
+class Compare(NamedTuple):
+    """Adds some of the `unlisted_paths` to the contents, each with the original's `Stamp`."""
+
+    files: Mapping[str, Stamp]
+
+
 class Transfer(NamedTuple):
     """Announces the wanted files other than `equal_files`, and the paths to set aside."""
 
@@ -167,8 +174,8 @@ class Failure(NamedTuple):
 
 
 Message = (
-    LoggedIn | Greeting | Survey | Inventory | Transfer | Ready | Echo | Reach | Examine | Gathered
-    | Start | Stop | Failure
+    LoggedIn | Greeting | Survey | Inventory | Compare | Transfer | Ready | Echo | Reach | Examine
+    | Gathered | Start | Stop | Failure
 )  # fmt: skip
 _KINDS = {kind.__name__: kind for kind in Message.__args__}
 

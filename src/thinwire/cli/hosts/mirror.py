@@ -5,7 +5,8 @@
     ~/thinwire-hosts/NAME.lock      the ID of the agent that uses the copy
 
 What a script has written is mirrored, too. If the user removes `out` in order to train from the
-start, or a cache in order to prepare the data again, the host's script must not find its own.
+start, or a cache in order to prepare the data again, the host's script must not find its own. And
+if both scripts have written a checkpoint, both must resume from the user's.
 """
 
 from __future__ import annotations
@@ -14,30 +15,18 @@ import hashlib
 import os
 import shutil
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import IO
 
 from thinwire.cli.hosts.messages import Contents, Stamp
-from thinwire.cli.listener_key import KEY_FILE
+from thinwire.coordination.machine.file_kinds import is_environment
 from thinwire.coordination.machine.inputs import HOST_COPIES
 
 INCOMING = ".thinwire-incoming"
 """The folder of a copy that has the file which is arriving."""
-ENVIRONMENT_NAMES = (".git", ".hg", "__pycache__", "node_modules")
-ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
-"""A folder with one of these entries is a Python environment, a tool's cache or a run."""
-MIN_COMPARED_BYTES = 1 << 20
-"""A file of this size is compared by content before it is sent again with another time."""
-
-
-def is_environment(path: Path) -> bool:
-    """Returns whether a path belongs to one machine's tools or runs, and not to the project."""
-    if path.name in ENVIRONMENT_NAMES or path.name.startswith("thinwire-run-"):
-        return True
-    return path.is_dir() and any(os.path.exists(path / name) for name in ENVIRONMENT_MARKERS)
 
 
 def digest_of(file: Path) -> str:
@@ -72,11 +61,19 @@ class Mirror:
 
     def wanted(self) -> dict[str, str]:
         """Returns the files whose stamp differs, each with its digest if it may be equal; or ""."""
+        return self._differing(self._contents.files)
+
+    def add_files(self, files: Mapping[str, Stamp]) -> dict[str, str]:
+        """Adds files to the contents, and returns those among them that are `wanted`."""
+        self._contents = self._contents._replace(files={**self._contents.files, **files})
+        return self._differing(files)
+
+    def _differing(self, files: Mapping[str, Stamp]) -> dict[str, str]:
         digests = {}
-        for name, stamp in self._contents.files.items():
+        for name, stamp in files.items():
             own = self._read_stamp(name)
             if own != [*stamp]:
-                may_be_equal = own[:1] == [stamp[0]] and stamp[0] >= MIN_COMPARED_BYTES
+                may_be_equal = own[:1] == [stamp[0]]
                 digests[name] = digest_of(self.folder / name) if may_be_equal else ""
         return digests
 

@@ -16,12 +16,12 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import IO
 
-from thinwire.base.command import started_machines
-from thinwire.base.log import with_host_names
+from thinwire.base.log import with_own_names
 from thinwire.base.platforms import native
 from thinwire.base.text import brief, one_line
-from thinwire.cli.hosts.files import LOGS
+from thinwire.cli.hosts.files import LOGS, is_secret_file
 from thinwire.cli.hosts.messages import (
+    Compare,
     Echo,
     Failure,
     Gathered,
@@ -30,6 +30,7 @@ from thinwire.cli.hosts.messages import (
     LoggedIn,
     Message,
     Ready,
+    Stamp,
     Start,
     Stop,
     Transfer,
@@ -40,6 +41,7 @@ from thinwire.cli.hosts.mirror import digest_of
 from thinwire.cli.hosts.paths import NamedPath, is_of_system, nearest_folder
 from thinwire.cli.hosts.ssh import NOT_FOUND, HostName, remote_command, ssh_command
 from thinwire.cli.hosts.workspace import Workspace
+from thinwire.coordination.machine.inputs import is_cache
 from thinwire.errors import ConfigError
 from thinwire.version import __version__
 
@@ -58,6 +60,7 @@ _PROBLEM = re.compile(
 """Matches the lines that are shown here: thinwire's warnings, exceptions, and logged problems."""
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
+_REFUSAL = "thinwire: this machine is refused"
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
 
 
@@ -97,6 +100,8 @@ class RemoteHost:
         self._ssh_errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._writing = threading.Lock()
         self._shown_lines: set[str] = set()
+        self._shared_outputs: dict[str, Stamp] = {}
+        self._wanted: dict[str, str] = {}
 
     def _error(self, text: str) -> ConfigError:
         return ConfigError(f"{self.name.login}: {text}")
@@ -131,12 +136,29 @@ class RemoteHost:
             self.send(self._workspace.survey(self.name.login, probes))
             self.inventory = self.answer(Inventory)
         self._check_inventory(Path(greeting.program).parent)
+        self._shared_outputs = self._find_shared_outputs()
+        self.send(Compare(self._shared_outputs))
+        self._wanted = {**self.inventory.wanted, **self.answer(Gathered).values[0]}
         path_of = self._workspace.layout.path_of
         self.lacking_files = {
             name: path_of(name)
-            for name, digest in self.inventory.wanted.items()
+            for name, digest in self._wanted.items()
             if not digest or digest != digest_of(path_of(name))
         }
+
+    def _find_shared_outputs(self) -> dict[str, Stamp]:
+        """Returns the unsent files that both machines have, such as checkpoints that git ignores.
+
+        The host gets this machine's versions, so that both scripts resume at the same step.
+        """
+        stamps: dict[str, Stamp] = {}
+        for name in self.inventory.unlisted_paths:
+            path = self._workspace.layout.path_of(name)
+            with suppress(OSError):
+                if path.is_file() and not (is_cache(path) or is_secret_file(path)):
+                    status = path.stat()
+                    stamps[name] = (status.st_size, status.st_mtime_ns)
+        return stamps
 
     def connect_again(self) -> bool:
         """Tries `connect`, and returns whether it has worked. Each new reason why not is shown."""
@@ -203,14 +225,19 @@ class RemoteHost:
     @property
     def wanted_bytes(self) -> int:
         """The size of the files that the host lacks."""
-        files = self._workspace.listing.files
-        return sum(files[path][0] for path in self.lacking_files.values())  # The stamp's size.
+        return sum(map(self.size_of, self.lacking_files))
+
+    def size_of(self, name: str) -> int:
+        """Returns the size of one of the `lacking_files`."""
+        listed = self._workspace.listing.files.get(self.lacking_files[name])
+        size, _ = listed or self._shared_outputs[name]
+        return size
 
     def send_files(self, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         """Brings the host's folder up to date. `on_bytes` is told the size of each sent piece."""
         assert self._ssh is not None
         assert self._ssh.stdin is not None
-        equal_files = [name for name in self.inventory.wanted if name not in self.lacking_files]
+        equal_files = [name for name in self._wanted if name not in self.lacking_files]
         self.send(Transfer(self._outdated_paths(), equal_files))
         try:
             with tarfile.open(fileobj=self._ssh.stdin, mode="w|", dereference=True) as archive:
@@ -226,16 +253,22 @@ class RemoteHost:
         self.answer(Ready)
 
     def _outdated_paths(self) -> list[str]:
-        """Returns the host's unsent paths that this machine has removed, or has changed alone.
+        """Returns the host's unsent paths that this machine lacks, or has in another version.
 
-        Both machines' scripts write such files, as with a cache. They can be equal only if this
-        machine's is no newer than the last command with that host, whose end its log records.
+        Each machine keeps its own cache, unless this machine's is newer than the last command with
+        that host, whose end its log records.
         """
         last_end = self.log_file.stat().st_mtime if self.log_file.exists() else 0.0
         outdated = []
         for name in self.inventory.unlisted_paths:
             path = self._workspace.layout.path_of(name)
-            if not os.path.exists(path) or (path.is_file() and path.stat().st_ctime > last_end):
+            if name in self._shared_outputs:
+                is_outdated = name in self.lacking_files
+            elif path.is_file():
+                is_outdated = path.stat().st_ctime > last_end
+            else:
+                is_outdated = not path.exists()
+            if is_outdated:
                 outdated.append(name)
         return outdated
 
@@ -315,11 +348,9 @@ class RemoteHost:
         for line in iter(lambda: output.readline(MAX_LINE), b""):
             log.write(line)
             # A progress bar ends with a carriage return.
-            text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
-            if (machines := started_machines()) is not None:
-                text = with_host_names(text, machines.names)
+            text = with_own_names(line.decode(errors="replace").rstrip().rpartition("\r")[2])
             last_line = text or last_line
-            if _ERROR.match(text):
+            if _ERROR.match(text) or text.startswith(_REFUSAL):
                 self.first_error = self.first_error or text
             if _PROBLEM.match(text) and not text.endswith(_OF_WHOLE_RUN):
                 self._show_problem(text)

@@ -26,8 +26,9 @@ from thinwire.cli.hosts.ssh import HOST_RANKS, HostOptions
 from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.invitation import VARIABLE, Invitation
 from thinwire.cli.job.connections import Network, examine
-from thinwire.cli.job.outputs import earlier_outputs, recording_outputs
+from thinwire.cli.job.outputs import earlier_outputs
 from thinwire.cli.job.ranks import Node, new_child, run_ranks
+from thinwire.cli.job.record import ROUNDS_LOG, JobRecord
 from thinwire.cli.job.script import RankCommand, rank_command
 from thinwire.cli.join.child import Child
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS
@@ -95,8 +96,7 @@ def run_job(job: Job) -> int:
         start_time = time.monotonic()
         included = [*job.hosts.included, *earlier_outputs()]
         workspace = Workspace(command.words, included, job.hosts.variables)
-        with recording_outputs():
-            ending = _start(job, command, workspace, awaits_hosts=futile_starts > 0)
+        ending = _start(job, command, workspace, awaits_hosts=futile_starts > 0)
         if ending.is_stopped or not (ending.code or ending.host_failure):
             return ending.code
         has_lasted = time.monotonic() - start_time > PROGRESS_SECONDS
@@ -120,19 +120,23 @@ def _start(job: Job, command: RankCommand, workspace: Workspace, awaits_hosts: b
         ranks = command.ranks or _ranks_per_machine(network, names)
         invitation = Invitation(_rendezvous(network.address, job.listen.port), os.urandom(SECRET))
 
+        record = _new_record(job, names)
+
         def node(number: int) -> Node:
             options = {n: value for n, value in job.options.items() if n != "log" or not number}
+            if not number:
+                options["job_log"] = record.log
             has_gpus = all(network.gpus)
             return Node(number, len(names), ranks, network.interfaces[number], has_gpus, options)
 
         def start_message(index: int) -> Start:
-            variables = StartedMachines(names, 1 + index, job.kind).variables()
+            variables = StartedMachines(names, 1 + index, job=job.kind).variables()
             variables[VARIABLE] = invitation.text
             arguments = [HOST_RANKS, json.dumps(node(1 + index)), "--", *workspace.command]
             return Start(arguments, workspace.environment.adding(variables))
 
         LOG.info("starting %d ranks on %s", ranks * len(names), ", ".join(names))
-        os.environ.update(StartedMachines(names, 0, job.kind).variables())
+        os.environ.update(StartedMachines(names, 0, time.time(), job.kind).variables())
         hosts.start(start_message)
         with new_child(on_stop=hosts.interrupt) as child:
             watch = _HostWatch(hosts, child)
@@ -140,10 +144,23 @@ def _start(job: Job, command: RankCommand, workspace: Workspace, awaits_hosts: b
             failure = watch.end(has_failed=code != 0)
         hosts.end(has_finished=not (code or failure))
         if child.stopped_by:
+            record._replace(outcome="stopped").write()
             return _Ending(-child.stopped_by, is_stopped=True)
         if not (code or failure):
             failure = _failure_of_host(hosts)
+        record._replace(outcome="failed" if code or failure else "finished").write()
         return _Ending(code, failure)
+
+
+def _new_record(job: Job, names: list[str]) -> JobRecord:
+    """Records that a job starts."""
+    preset = job.options.get("preset")
+    method = "the DDP hook" if job.kind == "hook" else "local steps"
+    log = job.options.get("log") or str(ROUNDS_LOG.absolute())
+    record = JobRecord(f"the preset {preset}" if preset else method, names, log)
+    ROUNDS_LOG.unlink(missing_ok=True)
+    record.write()
+    return record
 
 
 class _HostWatch:

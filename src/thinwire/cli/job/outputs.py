@@ -1,49 +1,40 @@
-"""Remembers which ignored files a job has written on this machine, so that the hosts get them.
+"""Finds the ignored checkpoints that jobs have written on this machine, so that the hosts get them.
 
-In a DDP script, only the first rank saves the checkpoint from which all ranks must resume.
+In a DDP script, only the first rank saves the checkpoint from which all ranks must resume. This is
+a guess from the disk: a rank that still lacks a file is refused; see script/ddp_mode/inputs.py.
 """
 
 from __future__ import annotations
 
-import json
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
-from thinwire.cli.hosts.files import LOGS, Listing
-from thinwire.coordination.machine.inputs import has_output_name
+from thinwire.cli.hosts.files import FIRST_USE, Listing
+from thinwire.coordination.machine.file_kinds import is_checkpoint
 
-RECORD = Path(LOGS, "outputs.json")
-CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".tar")
+MAX_ENTRIES = 1000
+"""A folder with more entries is a dataset, which would take long to search."""
 
 
 def earlier_outputs() -> list[Path]:
-    """Returns the outputs of earlier jobs in the working folder that still exist."""
-    with suppress(OSError, ValueError):
-        return [path for path in map(Path, json.loads(RECORD.read_bytes())) if path.exists()]
-    return []
+    """Returns the ignored paths that hold a checkpoint from after the first use of `--hosts`."""
+    if not FIRST_USE.exists():
+        return []
+    since = FIRST_USE.stat().st_mtime
+    listing = Listing()
+    listing.add_project(Path.cwd())
+    outputs = (path for path in sorted(listing.ignored) if any(_new_checkpoints(path, since)))
+    return [path.relative_to(Path.cwd()) for path in outputs]
 
 
-@contextmanager
-def recording_outputs() -> Iterator[None]:
-    """Adds what this machine writes during a block to the `earlier_outputs`."""
-    start_time = time.time()
-    try:
-        yield
-    finally:
-        listing = Listing()
-        listing.add_project(Path.cwd())
-        new = (path for path in listing.ignored if _has_new_checkpoint(path, start_time))
-        names = {*earlier_outputs(), *(path.relative_to(Path.cwd()) for path in new)}
-        with suppress(OSError):
-            RECORD.write_text(json.dumps(sorted(map(str, names))))
-
-
-def _has_new_checkpoint(path: Path, since: float) -> bool:
-    if path.is_dir() and not has_output_name(path):  # A dataset would take long to search.
-        return False
+def _new_checkpoints(path: Path, since: float) -> Iterator[Path]:
     with suppress(OSError):
-        files = (file for file in (path, *path.rglob("*")) if file.suffix in CHECKPOINT_SUFFIXES)
-        return any(file.stat().st_mtime >= since for file in files)
-    return False
+        if path.is_dir():
+            entries = [*islice(path.iterdir(), MAX_ENTRIES + 1)]
+            for entry in entries if len(entries) <= MAX_ENTRIES else ():
+                if not entry.is_symlink():
+                    yield from _new_checkpoints(entry, since)
+        elif path.stat().st_mtime >= since and is_checkpoint(path):
+            yield path

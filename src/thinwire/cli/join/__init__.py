@@ -44,7 +44,7 @@ These modules implement the connection to the operating system:
     peer_port.py    opens the port of a machine that is not the listener
     command.py      hashes and redacts command lines, which may contain tokens
     sources.py      finds the files that belong to a command
-    fast_forward.py removes the files that a script has written while it was behind the run
+    fast_forward.py protects this machine's files from a script that is behind the run
     changes.py      remembers the data and the variables with which a command has trained
 
 What happens inside the command's processes is in `thinwire/script/join_mode/`.

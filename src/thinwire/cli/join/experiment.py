@@ -48,6 +48,14 @@ class NewExperiment(Exception):
         self.reason = reason
 
 
+class StartOver(NewExperiment):
+    """Like `NewExperiment`, for an unchanged command. `step` is that of the run's state, if any."""
+
+    def __init__(self, seed: int, step: int | None) -> None:
+        super().__init__(seed, "the script starts as it would on one machine")
+        self.step = step
+
+
 class ExperimentChoice:
     """Decides between the existing run and a new experiment, for one start of the command.
 

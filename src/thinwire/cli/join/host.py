@@ -42,6 +42,8 @@ class Admission:
         seed: the random number that identifies the run.
         incarnation: a random number that identifies this start.
         has_changed: whether the command differs from the one this machine last trained with.
+        has_trained: whether this machine has trained in the run before.
+        has_local_steps: whether the run is known to take local steps.
         machine: this machine's number.
         machines, numbering, data: the run's size, numbering scheme and data options, as chosen by
             its first machine.
@@ -50,6 +52,8 @@ class Admission:
     seed: int
     incarnation: int
     has_changed: bool
+    has_trained: bool
+    has_local_steps: bool
     machine: int
     machines: int
     numbering: Numbering
@@ -62,6 +66,10 @@ class Command(Protocol):
     @property
     def channel(self) -> Channel:
         """The channel between the command and the launcher."""
+
+    @property
+    def last_line(self) -> str:
+        """What the user must know of the results of a command that has ended; "" if nothing."""
 
     @property
     def stopped_by(self) -> int:

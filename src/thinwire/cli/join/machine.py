@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from thinwire.base.command import started_machines
 from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG, show_log
 from thinwire.base.platforms import native
@@ -44,16 +45,16 @@ from thinwire.cli.join.command import (
     redact_secrets,
     training_has_failed,
 )
-from thinwire.cli.join.experiment import NewExperiment
+from thinwire.cli.join.experiment import NewExperiment, StartOver
 from thinwire.cli.join.failover import Failover, Service
-from thinwire.cli.join.fast_forward import remove_fast_forward_files
+from thinwire.cli.join.fast_forward import back_up_files, clean_up_files
 from thinwire.cli.join.host import Admission, Claim, Command, OtherMachines, RunProgress
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
 from thinwire.cli.join.peer_port import RealPeerPort
 from thinwire.cli.join.serving import Server
 from thinwire.cli.join.shutdown import SAVE_TIMEOUT
-from thinwire.cli.join.stored_run import check_stored_run
+from thinwire.cli.join.stored_run import check_stored_run, start_over_if_due
 from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire.cli.reach import find_listener
 from thinwire.cli.script_options import ScriptOptions
@@ -187,6 +188,7 @@ def _launch(access: RunAccess, host: RealHost) -> int:
             raise
         port = server.keeper() if host.others is None else None
         server.open()
+        start_over_if_due(options, registry, host)
         code = launcher.run(port)
         if host.others is not None:
             host.others.end(has_finished=code == 0)
@@ -204,11 +206,19 @@ def _begin_experiment(
     if old_folder is None:
         LOG.info("%s, so the command joins a new experiment", old_run.reason)
         return
-    LOG.info(
-        "%s, so a new experiment starts. The old run is kept in %s: to return to it, give the "
-        "earlier command with --join %s",
-        old_run.reason, old_folder, quoted(shortest(old_folder)),
-    )  # fmt: skip
+    options = f"--continue --join {quoted(shortest(old_folder))}"
+    if not isinstance(old_run, StartOver):
+        LOG.info(
+            "%s, so a new experiment starts. The old run is kept in %s: to return to it, give the "
+            "earlier command with %s", old_run.reason, old_folder, options,
+        )  # fmt: skip
+    elif old_run.step is None:
+        LOG.info("%s. The earlier run is kept in %s", old_run.reason, old_folder)
+    else:
+        LOG.info(
+            "%s. The stopped run has stored step %s: to go on from there instead, add %s",
+            old_run.reason, f"{old_run.step:,}", options,
+        )  # fmt: skip
 
 
 class RealHost:
@@ -284,6 +294,9 @@ class RealHost:
             "awaits_all": options.numbering == "fixed",
             "has_hosts": options.has_hosts,
             "listens": options.listen is not None,
+            "follows": options.is_client
+            and options.numbering != "user"
+            and not admission.has_trained,
             "sync": options.sync,
             "min_bits": options.min_bits,
             "speed": options.speed,
@@ -320,6 +333,13 @@ class RealHost:
         tags = {"thinwire.run": group, "thinwire.machine": str(options.machine)}
         environment.setdefault("MLFLOW_RUN_CONTEXT", json.dumps(tags))
         return environment
+
+    def may_fast_forward(self, admission: Admission) -> bool:
+        """Returns whether the script may begin behind the run, with files that the user needs."""
+        started = started_machines()
+        if admission.has_local_steps or (started is not None and started.own):
+            return False
+        return self._options.is_client or (self._options.by_port and admission.has_trained)
 
     def greet(self, admission: Admission) -> None:
         """Logs this machine's number and, on a listener, how other machines can join."""
@@ -382,6 +402,7 @@ class _RealCommand:
 
     def __init__(self, host: RealHost, channel: FolderChannel) -> None:
         self.channel = channel
+        self.last_line = ""
         self._host = host
         self._child = Child(channel, host.stop_arrives)
         self._script: psutil.Process | None = None
@@ -398,6 +419,8 @@ class _RealCommand:
 
     def _run(self, admission: Admission) -> int:
         environment = self._host.environment(admission, self.channel.folder)
+        if self._host.may_fast_forward(admission):
+            back_up_files(self.channel, admission.machine, self._host.words)
         traffic = self._host.traffic
         self.channel.publish_traffic(*traffic.on_link())
         traffic.on_count = self.channel.publish_traffic
@@ -407,7 +430,7 @@ class _RealCommand:
             return self._child.run(self._host.words, environment)
         finally:
             reminder.cancel()
-            remove_fast_forward_files(self.channel.folder)
+            self.last_line = clean_up_files(self.channel)
             traffic.on_count = None
 
     def signal(self, number: int) -> None:

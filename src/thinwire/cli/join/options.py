@@ -61,6 +61,7 @@ class JoinOptions:
             the user has chosen for it. The host 0.0.0.0 means the one that the listener sees.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
         is_fresh: whether a new run must begin, whatever the folder holds.
+        continues: whether the user has asked to go on from the run's stored state.
         has_hosts: whether this listener starts and stops all other machines itself.
     """
 
@@ -79,6 +80,7 @@ class JoinOptions:
     peer_port: bool | Address = True
     is_sidecar: bool = False
     is_fresh: bool = False
+    continues: bool = False
     has_hosts: bool = False
     accepts_parts: bool = False
 
@@ -116,6 +118,16 @@ class JoinOptions:
     def may_replace_run(self) -> bool:
         """Whether a changed command on this machine may begin a new experiment."""
         return self.numbering != "user" and not self.is_client
+
+    @property
+    def is_desk(self) -> bool:
+        """Whether the user starts the run here, and so expects its results here."""
+        return self.listen is not None and self.numbering != "user" and not self.is_sidecar
+
+    @property
+    def starts_over(self) -> bool:
+        """Whether this listener's script starts as on one machine, unless it takes local steps."""
+        return self.is_desk and not (self.continues or self.restarts)
 
     @property
     def creates(self) -> bool | None:
@@ -267,7 +279,7 @@ def check(
 
 
 def _check_run_options(join_options: JoinOptions) -> None:
-    """Raises a ConfigError if `--own-data`, `--batch` or `--fresh` does not suit this machine."""
+    """Raises a ConfigError if an option of the whole run does not suit this machine."""
     if join_options.is_elastic and (join_options.own_data or join_options.batch == "keep"):
         option = "--own-data" if join_options.own_data else "--batch keep"
         if join_options.is_client:
@@ -279,8 +291,11 @@ def _check_run_options(join_options: JoinOptions) -> None:
             f"{option} needs the number of machines: pass it with --machines 2 on the first "
             "machine, and the others adopt it. Or number each machine, as in --machine 0/2"
         )
-    if join_options.is_fresh and join_options.is_client:
-        raise ConfigError("--fresh is for the machine with --listen; leave it out here")
+    if join_options.is_fresh and join_options.continues:
+        raise ConfigError("--fresh contradicts --continue; give only one of them")
+    if join_options.is_client and (join_options.is_fresh or join_options.continues):
+        option = "--fresh" if join_options.is_fresh else "--continue"
+        raise ConfigError(f"{option} is for the machine with --listen; leave it out here")
     if join_options.is_fresh and not join_options.listen:
         raise ConfigError("--fresh needs --listen. Without it, name a new place with --join")
     if join_options.batch not in ("split", "keep"):

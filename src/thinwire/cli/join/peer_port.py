@@ -27,7 +27,8 @@ from thinwire.cli.addresses import LOOPBACK
 from thinwire.cli.deputies import cache_folder, remember_deputies
 from thinwire.cli.join.host import OpenPort
 from thinwire.cli.join.registry import STATES
-from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.cli.listener_key import ADDRESS_FILE
+from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import loading_grpc, open_place
 from thinwire.transport.listener.address import SCHEME, Address, Deputy
@@ -150,8 +151,9 @@ class RealPeerPort:
             write_durably(self._folder / ADDRESS_FILE, f"{self._listeners[0].target}\n".encode())
             make_key_file(self._folder / KEY_FILE, lambda _: self._key.secret)
         LOG.info(
-            "this machine has stored states that the listener lacks. They are kept in %s. The same "
-            "command continues from them, and `thinwire export` reads that folder", self._folder,
+            "this machine has stored states that the listener lacks. They are kept in %s. If the "
+            "listener continues the run, the same command starts from them. `thinwire export` "
+            "reads that folder", self._folder,
         )  # fmt: skip
 
     def _listen_publicly(self) -> None:

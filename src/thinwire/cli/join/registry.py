@@ -50,7 +50,7 @@ from thinwire.cli.join.heartbeat import (
     read_events,
     read_history,
 )
-from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
+from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG, OWN_LOOP
 from thinwire.errors import ConfigError
 
 HEARTBEAT_INTERVAL = 2.0
@@ -80,6 +80,7 @@ TRAINED = "run.json"
 """Exists once training has begun. Duplicated from `store/layout.py`, which imports torch."""
 STATES = "states"
 """Holds the model of a run with synchronous steps; see `sync/state/states.py`."""
+_STATE_NAME = re.compile(r"(\d{1,18})\.[0-9a-f]+")
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
 
 
@@ -288,6 +289,21 @@ class Registry:
             return not json.loads(self.store.get(TRAINED) or b"{}")["notes"]
         except (ConfigError, ValueError, LookupError, TypeError):
             return True
+
+    def always_continues(self) -> bool:
+        """Returns whether the run takes local steps, or belongs to a loop with `tw.connect`."""
+        has_rounds = any(seen.heartbeat.has_rounds for seen in self.seen.values())
+        if has_rounds or self.data.batch != "split" or TRAINED in self.store.names(""):
+            return True
+        return OWN_LOOP.rpartition("/")[2] in self.store.names("machines")
+
+    def step_of_state(self) -> int | None:
+        """Returns the step of the newest state of synchronous steps; None if none is stored."""
+        trainings = (name for name in self.store.names("") if name.startswith("training-"))
+        newest = max(trainings, key=lambda name: (len(name), name), default="")
+        names = self.store.names(f"{newest}/{STATES}".lstrip("/"))
+        indices = filter(None, map(_STATE_NAME.fullmatch, names))
+        return max((int(index[1]) for index in indices), default=None)
 
     def find(self, timeout: float | None = None) -> int | None:
         """Returns the seed of the run in the store; None if there is none."""

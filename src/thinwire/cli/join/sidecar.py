@@ -28,7 +28,7 @@ from thinwire.cli.invite import invitation_in, key_of_listener
 from thinwire.cli.join.changes import record_inputs
 from thinwire.cli.join.child import has_exited
 from thinwire.cli.join.command import redact_secrets
-from thinwire.cli.join.fast_forward import remove_fast_forward_files
+from thinwire.cli.join.fast_forward import clean_up_files
 from thinwire.cli.join.host import Admission, Command
 from thinwire.cli.join.machine import RealHost, RunAccess, open_run, run_machine
 from thinwire.cli.join.options import JoinOptions, parse_join_options, parse_peer_port
@@ -89,6 +89,7 @@ class _Parent:
     def __init__(self, host: _SidecarHost, channel: FolderChannel) -> None:
         self.channel = channel
         self.stopped_by = 0
+        self.last_line = ""
         self._host = host
         self._ending = Ending("its process has ended without a word")
         self._has_ended = threading.Event()
@@ -104,7 +105,7 @@ class _Parent:
         REAL.start_thread(self._await_ending, "thinwire-parent")
         REAL.start_thread(self._await_death, "thinwire-parent")
         self._has_ended.wait()
-        remove_fast_forward_files(self.channel.folder)
+        self.last_line = clean_up_files(self.channel)
         if self._ending.is_interrupted:
             self.stopped_by = signal.SIGINT
             self.signal(self.stopped_by)

@@ -44,6 +44,11 @@ TIMEOUT_AFTER_SIGNAL = 1.0
 """Seconds for which a machine that was told to stop tries to send its last heartbeat."""
 PROGRESS_SECONDS = 600.0
 """A start has made progress if it has reached a new step, or has trained for this many seconds."""
+DESK_LACKS_STEPS = "this machine's script has not reached its end"
+STARTS_OVER = (
+    "Unless another machine still trains, the same command starts your script again, as on one "
+    "machine"
+)
 
 
 class Outcome(NamedTuple):
@@ -146,6 +151,9 @@ class Start:
             text = f"the run in {registry.store} has ended, and machine {finisher} has its model"
         if needs_new_run:
             raise ConfigError(f"{self._change}, but {text}. {registry.new_run}")
+        # A reason names the other machine that has finished the run in this one's place.
+        if self._options.is_desk and (self._last.reason or not has_finished):
+            raise ConfigError(f"{DESK_LACKS_STEPS}, but {text}. {registry.new_run}")
         log_warning("old-run", "%s. %s", text, registry.new_run)
         if not has_finished and registry.seen:
             self._send_only_heartbeat("finished", f"machine {finisher} has finished the run")
@@ -237,6 +245,8 @@ class Start:
             seed=registry.seed,
             incarnation=1 + registry.system.random_bits(30),  # 0 means that there is no start.
             has_changed=bool(self._change),
+            has_trained=bool(self._last.command),
+            has_local_steps=self._last.has_rounds or registry.data.batch != "split",
             machine=self._machine,
             machines=registry.N,
             numbering=registry.numbering,
@@ -347,8 +357,26 @@ class Start:
             with suppress(Exception):  # An unreachable store was reported above.
                 self._registry.store_inputs(self._machine, record)
         if state == "stopped":
-            LOG.info("this machine was stopped %s. The same command continues the run", reason)
+            LOG.info("this machine was stopped %s. %s", reason, self._advice_after_stop())
+        if last_line := command.last_line:
+            LOG.info("%s", last_line)
+        if state == "finished" and reason and self._options.is_desk:
+            raise ConfigError(
+                f"{DESK_LACKS_STEPS}, but {reason}. `thinwire export` writes its model"
+            )
         return StartResult(code, stopped_by=stopped_by, has_hung=has_hung)
+
+    def _advice_after_stop(self) -> str:
+        """Says what the same command will do."""
+        options = self._options
+        if options.is_client:
+            return "The same command brings it back"
+        # Only a listener starts over, and it has the store on its own disk.
+        if not options.starts_over or self._registry.always_continues():
+            return "The same command continues the run"
+        if (step := self._registry.step_of_state()) is None:
+            return STARTS_OVER
+        return f"{STARTS_OVER}. With --continue, it goes on from step {step:,}"
 
     def _has_progressed(self, reached: int, status: Status, start_time: float) -> bool:
         """Returns whether the command has made progress, given the machine's highest step."""

@@ -8,9 +8,15 @@ from __future__ import annotations
 
 from functools import partial
 
+from thinwire.base.log import LOG
 from thinwire.cli.join.changes import lacks_checkpoint
-from thinwire.cli.join.experiment import COMMAND_HAS_CHANGED, NewExperiment, remaining_trainers
-from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.experiment import (
+    COMMAND_HAS_CHANGED,
+    NewExperiment,
+    StartOver,
+    remaining_trainers,
+)
+from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Host
 from thinwire.cli.join.options import JoinOptions
 from thinwire.cli.join.registry import OtherSize, Registry
@@ -37,7 +43,44 @@ def check_stored_run(options: JoinOptions, registry: Registry, host: Host) -> No
             "with `thinwire stop`"
         )
     _check_size(options, registry, host)
-    _check_changes(options, _stored_run(registry), host)
+    run = _stored_run(registry)
+    _check_changes(options, run, host)
+    if not _may_still_train(options, run):
+        start_over_if_due(options, registry, host)
+
+
+def start_over_if_due(options: JoinOptions, registry: Registry, host: Host) -> None:
+    """Leaves a run with synchronous steps, unless the user or another machine continues it.
+
+    Otherwise the script would pass through its earlier steps with the run's latest weights, and
+    all that it remembers of them, such as its best score, would be false. A machine that has
+    trained on without the listener shows only through the open port, so a listener calls this
+    again once its port is open.
+
+    Raises:
+        NewExperiment: the run must be moved aside.
+    """
+    if not options.starts_over:
+        return
+    run = _stored_run(registry)
+    has_trained = any(seen.heartbeat.command for seen in run.seen.values())
+    if not has_trained or run.call(run.always_continues):
+        return
+    if others := _may_still_train(options, run):
+        LOG.info("waiting to see whether machines %s still train the earlier run", others)
+        if remaining_trainers(run):
+            return
+    last = run.seen[options.machine].heartbeat if options.machine in run.seen else Heartbeat()
+    if change := describe_change(options, run, host, options.machine, last):
+        raise NewExperiment(run.seed, change)
+    has_finished = run.call(run.finisher) is not None
+    raise StartOver(run.seed, None if has_finished else run.call(run.step_of_state))
+
+
+def _may_still_train(options: JoinOptions, run: Registry) -> list[int]:
+    """Returns the other machines that have not recorded their end. Hosts end with their command."""
+    running = (machine for machine, seen in run.seen.items() if seen.heartbeat.state not in ENDED)
+    return [] if options.has_hosts else sorted(set(running) - {options.machine})
 
 
 def _check_size(options: JoinOptions, registry: Registry, host: Host) -> None:

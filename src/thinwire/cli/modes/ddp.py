@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 from typing import NoReturn
 
 from thinwire.base.encryption import read_key_file
@@ -17,6 +18,14 @@ from thinwire.errors import ConfigError
 
 def run_in_ddp_mode(request: RunRequest) -> NoReturn:
     """Replaces this process with the command; raises a ConfigError if it cannot run."""
+    program = Path(request.command[0]).name
+    has_late_hosts = any(word.partition("=")[0] == "--hosts" for word in request.command)
+    # A launcher such as mpirun has that option itself. A rank's script may have it, too.
+    if has_late_hosts and program.startswith("python") and "RANK" not in os.environ:
+        raise ConfigError(
+            "--hosts comes after the command, so it would go to your script. Put it first, as in "
+            "thinwire run --hosts pc2 python train.py"
+        )
     if request.sync is not None or request.min_bits is not None:
         option = "--sync" if request.sync else "--min-bits"
         raise ConfigError(

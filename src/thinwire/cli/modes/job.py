@@ -43,6 +43,7 @@ def _options_of_join_mode(request: RunRequest) -> list[str]:
     options = {
         "--join": request.join,
         "--fresh": request.fresh,
+        "--continue": request.continues,
         "--sync": request.sync,
         "--batch": request.batch,
         "--own-data": request.own_data,

@@ -36,8 +36,10 @@ def run_in_join_mode(request: RunRequest, invitation: Invitation | None) -> NoRe
     check_before_start(request)
 
     # Not at the top, so that a wrong option is reported without the wait for the launcher's code.
+    from thinwire.cli.job.record import forget_ended_job
     from thinwire.cli.join.machine import RealHost, open_run, run_machine
 
+    forget_ended_job()
     shared = _shared_options(request)
     with (
         _other_machines(request, options, shared) as others,
@@ -65,6 +67,7 @@ def _join_options(request: RunRequest, has_invitation: bool) -> JoinOptions:
         speed=request.speed,
         restarts=request.restart,
         is_fresh=request.fresh,
+        continues=request.continues,
         has_hosts=bool(request.hosts.names),
         batch=options.batch if request.batch is None else request.batch,
         accepts_parts=request.batch == "split",

@@ -30,6 +30,7 @@ class RunRequest:
     join: str | None
     machines: int | None
     fresh: bool
+    continues: bool
     sync: str | None
     batch: str | None
     own_data: bool
@@ -46,7 +47,10 @@ class RunRequest:
     @property
     def selects_join_mode(self) -> bool:
         """Whether an option selects join mode for a command that does not run as a job."""
-        flags = (self.hosts.names, self.own_data, self.restart, self.fresh, self.no_peer_port)
+        flags = (
+            self.hosts.names, self.own_data, self.restart, self.fresh, self.continues,
+            self.no_peer_port,
+        )  # fmt: skip
         values = (
             self.join, self.listen, self.machine, self.machines, self.speed, self.batch,
             self.peer_port,

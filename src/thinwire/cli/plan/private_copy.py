@@ -17,9 +17,9 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from thinwire.base.platforms import native
 from thinwire.base.platforms.landlock import confined_command
 from thinwire.base.platforms.overlay import can_cover, covered_command
-from thinwire.cli.hosts.mirror import is_environment
 from thinwire.cli.hosts.paths import (
     NamedPath,
     argument_paths,
@@ -35,6 +35,7 @@ from thinwire.cli.hosts.paths import (
 )
 from thinwire.cli.hosts.variables import is_of_machine, variables_read
 from thinwire.cli.plan.writable import writable_folders
+from thinwire.coordination.machine.file_kinds import is_environment
 from thinwire.coordination.machine.inputs import is_in_host_copy
 from thinwire.errors import ConfigError
 
@@ -124,7 +125,7 @@ class PrivateCopy:
         except OSError as error:
             raise ConfigError(
                 f"a plan runs in a copy of {path}, which cannot be made: {error}. Set TMPDIR to a "
-                "folder that has free space, and allows links"
+                "folder that has free space"
             ) from None
 
     def _word_for(self, named: NamedPath) -> str:
@@ -144,12 +145,15 @@ class _CopiedTree:
         self.linked: list[Path] = []
         self._root = root
         self._budget = MAX_COPIED_BYTES
+        self._inner_links: dict[Path, Path] = {}
 
     def add(self, path: Path) -> Path:
         """Copies a path if it exists, or else the folder that would get it. Returns the copy."""
         if not is_within(path, self.linked):
             self._copy_of(nearest_folder(path.parent)).mkdir(parents=True, exist_ok=True)
             self._place(path, path)
+        while self._inner_links:  # Their targets exist only now.
+            native.link(*self._inner_links.popitem())
         return self._copy_of(path)
 
     def _copy_of(self, path: Path) -> Path:
@@ -157,14 +161,14 @@ class _CopiedTree:
 
     def _place(self, path: Path, top: Path) -> None:
         copy = self._copy_of(path)
-        is_done = copy.is_symlink() or copy.is_file()
+        is_done = copy.is_symlink() or copy.is_junction() or copy.is_file()
         if is_done or not os.access(path, os.R_OK) or path == self._root.parent:
             return
         target = path.resolve()
         if path != top and path.is_symlink() and target.is_relative_to(top):
-            copy.symlink_to(self._copy_of(target), target_is_directory=path.is_dir())
+            self._inner_links[copy] = self._copy_of(target)
         elif path != top and is_environment(path) and not copy.exists():
-            copy.symlink_to(path, target_is_directory=path.is_dir())
+            native.link(copy, path)
         elif path.is_file() and (cost := self._cost(path)) <= self._budget:
             self._budget -= cost
             shutil.copy2(path, copy)
@@ -175,7 +179,7 @@ class _CopiedTree:
             for entry in sorted(path.iterdir(), key=self._cost):
                 self._place(entry, top)
         elif path.is_file() or path.is_dir():
-            copy.symlink_to(path, target_is_directory=path.is_dir())
+            native.link(copy, path)
             self.linked.append(path)
 
     def _may_enter(self, folder: Path) -> bool:

@@ -63,7 +63,7 @@ def report(
         raise ConfigError(f"{output}: the name must end in .html (a page) or .png (a picture)")
     check_writable(output)
     _check_matplotlib()
-    runs = runs or [str(run_folder_here())]
+    runs = runs or [_run_here()]
     is_invited = runs == os.environ.get(VARIABLE, "").split()
     if is_invited or (len(runs) == 1 and (key is not None or _is_place(runs[0]))):
         _report_machines(None if is_invited else runs[0], key, output)
@@ -100,6 +100,17 @@ def report(
         lack = "The picture's font lacks some characters of these names"
         echo(with_name("incomplete-output", f"{lack}; a .html page shows them all."), err=True)
     echo(f"{output}: {len(found)} {'runs' if len(found) > 1 else 'run'}")
+
+
+def _run_here() -> str:
+    """Returns the log of the working folder's latest job, or else the folder of its run."""
+    from thinwire.cli.job.record import JobRecord
+
+    if (job := JobRecord.read()) is None:
+        return str(run_folder_here())
+    if not os.path.exists(job.log):
+        raise ConfigError(f"nothing to draw, since no round was logged by {job.headline()}")
+    return job.log
 
 
 def _is_place(text: str) -> bool:

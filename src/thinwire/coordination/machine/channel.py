@@ -13,6 +13,8 @@
     first_step      the script's step count when it reached its first step
     begun, trained  the last training that a process of the command has begun, and has finished
     saved           the last file in which the script has saved its model
+    backup          the folder of the `Backup` of the files that the script had written before
+    passed          the steps that the script has run through without training, in words
     inputs.123      the `Inputs` of the process with this ID
     behind.123      the files that this process has created while it was behind the run
     trains.123      the process with this ID has rounds
@@ -50,6 +52,8 @@ NEW_EXPERIMENT = "new_experiment"
 INPUTS = "inputs"
 SAVED = "saved"
 BEHIND = "behind"
+BACKUP = "backup"
+PASSED = "passed"
 SYNCHRONOUS = "synchronous"
 NO_PEER_PORT = "no_peer_port"
 FIRST_STEP = "first_step"

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+OWN_LOOP = "machines/own-loop"
+"""An empty object in the store of a run whose listener calls `tw.connect`."""
 KEEPS_SCRIPT_RNG = 1 << 31
 """This bit of a run's seed says that the run keeps the script's own random numbers. Runs of earlier
 releases lack it, and resume in their original order. The flag is part of the seed because only the
@@ -24,6 +26,8 @@ class MachineId:
         is_elastic: whether the run assigns numbers to its machines as they arrive.
         awaits_all: whether a new run fails instead of beginning without some of its machines.
         skips_failed: whether such a run still begins without a machine that has failed.
+        follows: whether this machine is new to a run that another one has started. Its script's
+            checkpoint then never replaces that machine's, even if it is of a later step.
     """
 
     machine: int
@@ -33,6 +37,7 @@ class MachineId:
     is_elastic: bool = False
     awaits_all: bool = False
     skips_failed: bool = False
+    follows: bool = False
 
     @property
     def is_numbered(self) -> bool:
@@ -50,4 +55,5 @@ class MachineId:
             options.get("elastic", False),
             options.get("awaits_all", False),
             options.get("has_hosts", False),
+            options.get("follows", False),
         )

@@ -19,12 +19,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice, takewhile
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import NamedTuple
 
 import psutil
 
+from thinwire.base.command import started_machines
+from thinwire.base.text import one_line
 from thinwire.coordination.machine.channel import INPUTS, Channel
+from thinwire.coordination.machine.file_kinds import is_checkpoint
 from thinwire.coordination.machine.local_settings import is_local_setting
 
 HOST_COPIES = "thinwire-hosts"
@@ -37,6 +40,7 @@ _OUTPUT_NAME = re.compile(
     r"(?![a-z])|^thinwire-run-",
     re.IGNORECASE,
 )
+MAX_NEEDED = 200
 SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/run", "/lib", "/usr/lib", "/usr/share")
 
 
@@ -131,9 +135,46 @@ def named_files(arguments: Sequence[str]) -> dict[str, Path]:
     return files
 
 
-@cache
 def read_files() -> list[Path]:
-    """Returns the files and folders that this process has read and not written. Ends the record."""
+    """Returns the files and folders that this process has read, other than the script's outputs."""
+    return [*filter(_is_input, _read_paths())]
+
+
+def needed_files() -> list[str]:
+    """Returns the files that this process has read, and that a machine of `--hosts` must have, too.
+
+    Those are the files of the working folder, by their relative paths, and checkpoints anywhere. A
+    cache, or a file that the command has written itself, may have another name on each machine.
+    """
+    machines = started_machines()
+    needed = []
+    for path in _read_paths():
+        with suppress(OSError):
+            is_older = machines is not None and path.stat().st_mtime < machines.started_at
+            if not (is_older and path.is_file()) or is_cache(path):
+                continue
+            if path.is_relative_to(Path.cwd()):
+                needed.append(path.relative_to(Path.cwd()).as_posix())
+            elif is_checkpoint(path):
+                needed.append(str(path))
+    return needed[:MAX_NEEDED]
+
+
+def why_lacking(needed: Sequence[str]) -> str:
+    """Names the first of another machine's `needed_files` that this one lacks; "" if it has all."""
+    read_names = {path.name for path in _read_paths()}
+    for name in needed:
+        # A path outside the working folder may be another one here.
+        is_elsewhere = PureWindowsPath(name).anchor and PureWindowsPath(name).name in read_names
+        if not (is_elsewhere or os.path.exists(name)):
+            shown = one_line(name)
+            return f"it lacks {shown}, which the script reads on machine 0. Add --send {shown}"
+    return ""
+
+
+@cache
+def _read_paths() -> list[Path]:
+    """Returns the user's paths that this process has read and not written. Ends the record."""
     startup = sys.modules.get("thinwire_startup")
     # For each path, whether it was opened for writing.
     opened: dict[str, bool] = {} if startup is None else startup.OpenedFiles.take()
@@ -146,7 +187,7 @@ def read_files() -> list[Path]:
     read = (name for name, is_written in opened.items() if not (is_written or name in of_imports))
     modules = set(local_modules().values())
     files = (Path(name) for name in read if is_of_user(name))
-    return [file for file in files if file not in modules and _is_input(file)]
+    return [file for file in files if file not in modules]
 
 
 def _is_input(file: Path) -> bool:

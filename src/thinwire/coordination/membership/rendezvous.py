@@ -21,7 +21,7 @@ from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.peers import just_ended
 from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.waits import FIRST_REMINDER
-from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.plans.shape import SHAPES, MachineShape
 from thinwire.coordination.store.calls import (
     REMINDER_INTERVAL,
     Create,
@@ -31,7 +31,6 @@ from thinwire.coordination.store.calls import (
     now,
 )
 
-SHAPES = "machines/ranks"
 START_TIMEOUT = 600.0
 """The seconds after which a new run with numbered machines begins without the missing ones."""
 _SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
@@ -106,7 +105,7 @@ def exchange_shapes(
         ready = identity.machines - len(missing)
         # If all hosts have failed, this machine's launcher is about to stop it.
         if identity.awaits_all and (may_come or not identity.skips_failed or ready < 2):
-            start_wait.check(waited, ready)
+            start_wait.check(waited, ready, missing if identity.skips_failed else ())
         elif waited > START_TIMEOUT or not may_come:
             # Begin without them. Their objects get this machine's values, unless they come first.
             for machine in missing:

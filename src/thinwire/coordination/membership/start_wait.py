@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from thinwire.base.log import routine
+from collections.abc import Sequence
+
+from thinwire.base.log import LOG, routine
 from thinwire.base.units import format_seconds
-from thinwire.base.wait_log import MAX_LINE_INTERVAL
+from thinwire.base.wait_log import BEGIN_WITHOUT, MAX_LINE_INTERVAL
 from thinwire.coordination.membership.waits import FIRST_REMINDER
 from thinwire.coordination.store.calls import REMINDER_INTERVAL
 from thinwire.errors import ConfigError
@@ -26,8 +28,10 @@ class StartWait:
         self._logs = logs
         self._next_reminder = FIRST_REMINDER
 
-    def check(self, waited: float, ready: int) -> None:
+    def check(self, waited: float, ready: int, missing_hosts: Sequence[int] = ()) -> None:
         """Logs a reminder if one is due after `waited` seconds, with `ready` machines present.
+
+        `missing_hosts` are the other machines, if this one has started them.
 
         Raises:
             ConfigError: the wait has lasted for `ALL_MACHINES_TIMEOUT` seconds.
@@ -40,4 +44,10 @@ class StartWait:
             )
         if waited > self._next_reminder and self._logs:
             self._next_reminder = waited + min(max(waited, REMINDER_INTERVAL), MAX_LINE_INTERVAL)
-            routine("waiting for all %d machines (%d ready)", self._machines, ready)
+            if missing_hosts:
+                LOG.info(
+                    "waiting for the script on machines %s to reach its first step; see "
+                    "thinwire-logs. %s", list(missing_hosts), BEGIN_WITHOUT,
+                )  # fmt: skip
+            else:
+                routine("waiting for all %d machines (%d ready)", self._machines, ready)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+SHAPES = "machines/ranks"
+"""The folder of the run's store that has each machine's shape."""
+
 
 class MachineShape(NamedTuple):
     """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step.

@@ -4,8 +4,8 @@ Python runs this at startup: through `sitecustomize.py` in this folder, which th
 into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
 only modules that Python has already loaded, except for `atexit` and `functools` in join mode.
 
-In join mode it also records which files the process opens, since a script may read its
-configuration before it imports torch.
+In join mode and with `--hosts`, it also records which files the process opens, since a script may
+read its configuration before it imports torch.
 """
 
 import os
@@ -30,6 +30,8 @@ LOADER_WORKER = "THINWIRE_LOADER_WORKER"
 """The environment variable that marks a loader's worker. It must match `thinwire.base.command`."""
 MAX_OPENED = 50_000
 """The number of files and folders that are recorded at most."""
+REPORTERS = ("wandb", "mlflow", "clearml", "comet_ml", "neptune", "swanlab")
+"""The files of these packages are no inputs of a script."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -125,8 +127,51 @@ class OpenedFiles:
             path = os.path.abspath(os.fsdecode(arguments[0]))
         except (TypeError, OSError):  # A file descriptor has no path.
             return
+        if "-packages" not in path and _calling_package() in REPORTERS:
+            return
         is_written = event == "open" and bool(arguments[2] & (os.O_WRONLY | os.O_RDWR))
         cls._is_written[path] = is_written or cls._is_written.get(path, False)
+
+
+def _package_of(frame: "Any") -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _calling_package() -> str:
+    """Returns the package of the nearest caller outside this module and the standard library."""
+    frame: Any = sys._getframe()
+    while frame is not None:
+        package = _package_of(frame)
+        if package != __name__ and package not in sys.stdlib_module_names:
+            return package
+        frame = frame.f_back
+    return ""
+
+
+def _hide_frames_at_ctrl_c() -> None:
+    """Leaves thinwire's frames out of the traceback of Ctrl-C, which is no error of theirs."""
+    previous_hook = sys.excepthook
+
+    def hook(kind: "Any", error: BaseException, trace: "Any") -> None:
+        interrupt: BaseException | None = error
+        while isinstance(interrupt, KeyboardInterrupt):
+            interrupt.__traceback__ = _without_own_frames(interrupt.__traceback__)
+            interrupt = interrupt.__context__
+        previous_hook(kind, error, error.__traceback__ if kind is KeyboardInterrupt else trace)
+
+    sys.excepthook = hook
+
+
+def _without_own_frames(trace: "Any") -> "Any":
+    entries = []
+    while trace is not None:
+        if _package_of(trace.tb_frame) not in ("thinwire", __name__):
+            entries.append(trace)
+        trace = trace.tb_next
+    for entry in reversed(entries):
+        entry.tb_next = trace
+        trace = entry
+    return trace
 
 
 def _patch_imported(name: str, module: "Any") -> None:
@@ -172,6 +217,11 @@ def install() -> None:
     """Installs the import hook. A second call does nothing."""
     if AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, AfterImport)
-        if '"launcher"' in os.environ.get("THINWIRE_RUN", "") and LOADER_WORKER not in os.environ:
+        options = os.environ.get("THINWIRE_RUN", "")
+        if not options or LOADER_WORKER in os.environ:
+            return
+        _hide_frames_at_ctrl_c()
+        if '"launcher"' in options:
             __import__("atexit").register(_report_error)
+        if '"launcher"' in options or "THINWIRE_HOSTS" in os.environ:
             OpenedFiles.start()

@@ -7,10 +7,16 @@ Both `thinwire run` and `connect` report those steps to a `CatchUpWatch`, and fi
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from pathlib import Path
 
+import psutil
+
+from thinwire.base.command import started_machines
 from thinwire.base.log import LOG
-from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.backup import Backup
+from thinwire.coordination.machine.channel import BACKUP, PASSED, Channel
 from thinwire.coordination.machine.fast_forward import FastForwardListing
 from thinwire.coordination.machine.inputs import stamp_of
 from thinwire.sync.common.held_output import PREFIX, SUFFIX, HeldOutput
@@ -27,14 +33,20 @@ class CatchUpWatch:
 
     Args:
         channel: the channel to the launcher, which removes the files that were written meanwhile.
+        machine: this machine's number.
         is_loading: see `HeldOutput`.
 
     Attributes:
         first_step: the first step that the script fast-forwards; 0 while it is not behind.
     """
 
-    def __init__(self, channel: Channel, is_loading: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self, channel: Channel, machine: int, is_loading: Callable[[], bool] = lambda: False
+    ) -> None:
         self.first_step = 0
+        self._channel = channel
+        self._machine = machine
+        self._first_held_step = 0
         self._listing = FastForwardListing(channel)
         self._is_loading = is_loading
         self._output: HeldOutput | None = None
@@ -55,13 +67,35 @@ class CatchUpWatch:
         if self._output is None:
             if logs:
                 LOG.info(BEGINS)
+                self._first_held_step = self._first_held_step or max(1, self.first_step)
+                self._channel.mark(PASSED, f"steps from {self._first_held_step:,} on")
+                self._complete_backup()
             self._output = HeldOutput(self._is_loading, self._listing)
+
+    def _complete_backup(self) -> None:
+        """Keeps the script's earlier files, unless `--hosts` has only lent it a copy of them."""
+        machines = started_machines()
+        if machines is not None and machines.own:
+            return
+        if not self._channel.has(BACKUP):  # The script has trained, and has then fallen behind.
+            backup = Backup.create(self._machine, sys.argv, since=psutil.Process().create_time())
+            self._channel.mark(BACKUP, str(backup.folder))
+        Backup(Path(self._channel.text_of(BACKUP))).copy_linked_files()
+
+    def script_trains(self) -> None:
+        """Frees the launcher's backup, once the script trains without having fast-forwarded."""
+        if self._channel.has(BACKUP) and not self._channel.has(PASSED):
+            Backup(Path(self._channel.text_of(BACKUP))).discard()
+            self._channel.unmark(BACKUP)
 
     def end(self, last_step: int, logs: bool = True) -> None:
         """Runs when the script has caught up, or has ended, after fast-forwarding `last_step`."""
         if (output := self._output) is not None:
             output.close()
             self._output = None
+            if self._first_held_step:
+                steps = f"steps between {self._first_held_step:,} and {last_step:,}"
+                self._channel.mark(PASSED, steps)
             # The launcher removes a listed file only if it still has this stamp. So a file that
             # the script writes again later stays.
             for path in output.new_paths:

@@ -1,4 +1,4 @@
-"""Holds Ctrl-C and SIGTERM back until the current step is complete.
+"""Holds Ctrl-C, SIGTERM and SIGHUP back until the current step is complete.
 
 In the middle of a step, the weights, the optimizer and the scheduler belong to different steps, and
 no state could be stored. The signal then goes to the handler that the script would have had.
@@ -22,7 +22,7 @@ from thinwire.base.log import LOG
 from thinwire.base.platforms import signals_named
 from thinwire.base.system import REAL
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
+SIGNALS = signals_named("SIGINT", "SIGTERM", "SIGHUP")
 REPEAT_SECONDS = 0.5
 """A signal that follows another this quickly is the same request, passed on by a launcher."""
 

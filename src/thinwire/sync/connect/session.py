@@ -33,6 +33,7 @@ from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
 from thinwire.base.warning import LOGGED, log_warning, warn_once
 from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, STOPPING, UNDECIDED
+from thinwire.coordination.machine.identity import OWN_LOOP
 from thinwire.coordination.machine.inputs import report_inputs
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
@@ -143,6 +144,8 @@ class Session:
         store = open_place(where, None, options.key, follow, traffic, identity.listens, deputy)
         self._driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel)
         self._driver.stop_grace = STEP_GRACE
+        if identity.listens:  # Such a loop resumes exactly, so its launcher continues the run.
+            store.create(OWN_LOOP, b"")
         self._plan = Plan.equal("micro-batch", [identity.machine], identity.machines)
         self._shares_buffers = options.settings.get("buffers") != "local"
         self.tracker = StatusTracker(self._channel)
@@ -165,7 +168,7 @@ class Session:
         self._reseed_count = 0
         self.accumulation = Accumulation(replica.objects)
         self.carried = CarriedStateWatch()
-        self.catch_up = CatchUpWatch(self._channel)
+        self.catch_up = CatchUpWatch(self._channel, identity.machine)
         self._agreement = LoopAgreement(identity.machine)
         self._farewells: dict[int, bytes] = {}
         self._has_run_ended = False

@@ -270,7 +270,10 @@ class Candidate:
 
     @property
     def _has_own_model(self) -> bool:
-        return self.freshness in (Freshness.UNKNOWN, Freshness.CURRENT)
+        if self.freshness is not Freshness.UNKNOWN:
+            return self.freshness is Freshness.CURRENT
+        follows = self._setup.identity.follows and not self._setup.has_own_loop
+        return not (follows and self._replica.position)
 
     def _is_outbid(self, bids: Mapping[int, Bid]) -> StoreCoroutine[bool]:
         """Posts or renews this machine's bid, and returns whether another one is better."""

@@ -36,6 +36,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.algorithm.step_report import StepReport
+from thinwire.base.ending import has_failed
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.platforms import linux
 from thinwire.base.private_apis.torch import is_capturing
@@ -665,7 +666,9 @@ class Stepper:
         if self._member.has_met:
             self._tracker.status.traffic = traffic
             self._tracker.status.compression = self._summary.widths.status().numbers()
-        self._summary.log_end(*traffic)
+        sent, received = traffic
+        is_complete = not (has_failed() or self._member.setup.channel.is_stopping())
+        self._summary.log_end(sent, received, is_complete)
 
     def close(self) -> None:
         """Leaves the run, and closes the `--log` file."""

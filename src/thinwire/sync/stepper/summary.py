@@ -198,11 +198,12 @@ class StepSummary:
                 sorted(checksums), self._data_advice,
             )  # fmt: skip
 
-    def log_end(self, sent: int, received: int) -> None:
+    def log_end(self, sent: int, received: int, is_complete: bool) -> None:
         """Logs the bytes sent and received, the speed of the shared steps, and their widths."""
         if self._steps > 1:
             LOG.info(
-                "finished %s synchronous steps: sent %s, received %s%s. Compression: %s",
+                "%s %s synchronous steps: sent %s, received %s%s. Compression: %s",
+                "finished" if is_complete else "stopped after",
                 f"{self._script_steps:,}", format_size(sent), format_size(received),
                 self._speed_in_words(), self.widths.status(),
             )  # fmt: skip

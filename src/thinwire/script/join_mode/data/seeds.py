@@ -61,6 +61,14 @@ class SweepSeeds:
             script_rng.agree(derive_seed(self.of_source[0], "workers"))
             self._has_agreed = True
 
+    def agree_on_generator(self, generator: object) -> None:
+        """Adopts the run's state of a sampler's own generator, if it has one of torch."""
+        script_rng = self._data.activity.script_rng
+        is_shared = isinstance(generator, torch.Generator) and generator.device.type == "cpu"
+        if script_rng is not None and is_shared and current_thread() is main_thread():
+            assert isinstance(generator, torch.Generator)
+            script_rng.agree_on_generator(generator, derive_seed(self.of_source[0], "generator"))
+
     def of_workers(self, base_seed: int, has_own_generator: bool) -> int:
         """Returns the base seed for the workers of a sweep that is expected to train.
 

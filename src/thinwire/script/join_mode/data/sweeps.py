@@ -97,9 +97,11 @@ class LoaderSweep(Iterator[Any]):
         self._reader = SourceReader(source, clones)
         # Machines identify a batch by its position, so all must get their batches in one order.
         loader.in_order = True
-        has_own_rng = getattr(sampler_chain(loader)[-1], "generator", None) is not None
+        self._generator = getattr(sampler_chain(loader)[-1], "generator", None)
+        has_own_rng = self._generator is not None
         if data.division.wants_split and hasattr(loader, "state_dict") and has_own_rng:
             self._reader.open()  # torchdata shuffles before it draws its workers' seed.
+            self._generator = None
         with data.sweeps.inside_loader:
             self._facts = LoaderFacts.of(loader, source, role.is_stream)
         # A script that resumes in the middle of an epoch gets that epoch's order again.
@@ -203,6 +205,8 @@ class LoaderSweep(Iterator[Any]):
         # A stateful loader starts its sweep when asked for its state, perhaps before the loop.
         if is_expected or (is_stateful and role is self._data.roles.likeliest_training_loader()):
             self._split.choose()
+        if is_expected and self.is_sharded:
+            self._seeds.agree_on_generator(self._generator)
         reader.use_rng(self._new_rng_state() if is_expected else None)
         is_split = self._split.cut is not None
         if not role.is_stream and (is_expected or is_stateful):

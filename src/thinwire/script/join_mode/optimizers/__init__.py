@@ -11,6 +11,9 @@ Read state.py first.
     rates.py          overrides the learning rates for one step
     model_changes.py  detects replaced weights, and tensors that begin to train
     split_steps.py    the weights and times of steps that the machines split
+    run_position.py   where the run stands, in steps of its fastest machine
+    ratio_check.py    notices a step ratio that does not match the machines' speeds
+    resume_checks.py  warns of a checkpoint that has counted in another unit
     step_counter.py   counts steps on machines of unequal speed
     state.py          publishes the script's progress in rounds, and follows the run
     ddp.py            adapts the DDP wrappers inside a machine

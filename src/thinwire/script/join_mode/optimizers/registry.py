@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
@@ -97,6 +97,8 @@ class OptimizerRegistry:
         self._step_of_trainer = 0  # At which a trainer with split steps has resumed.
         self._train_mode = train_mode
         self._origins: dict[int, str] = {}
+        # The positions of the checkpoints that `take_loaded_state` has removed.
+        self._positions: WeakKeyDictionary[Optimizer, SavedPosition | None] = WeakKeyDictionary()
         self._has_begun = False
 
     def add_new(self, optimizer: Optimizer) -> None:
@@ -135,14 +137,18 @@ class OptimizerRegistry:
 
     def loaded_position(self) -> SavedPosition | None:
         """Returns the data position of a checkpoint loaded since the last step, if there is one."""
-        states = [
-            {SCRIPT_STEPS_KEY: self.loaded_steps(optimizer), **LOADED_STATES.get(optimizer, {})}
-            for optimizer in self.new
-        ]
-        return max(
-            (SavedPosition(*s.get(IN_DATA, ())) for s in states if s[SCRIPT_STEPS_KEY]),
-            default=None,
-        )
+        positions = (self._positions.get(each) or self._position_of(each) for each in self.new)
+        return max((each for each in positions if each is not None), default=None)
+
+    def take_loaded_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Removes thinwire's part of an optimizer's checkpoint, but remembers its data position."""
+        self._positions[optimizer] = self._position_of(optimizer)
+        return LOADED_STATES.pop(optimizer, {})
+
+    def _position_of(self, optimizer: Optimizer) -> SavedPosition | None:
+        if not self.steps_of(optimizer):
+            return None
+        return SavedPosition(*LOADED_STATES.get(optimizer, {}).get(IN_DATA, ()))
 
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number in the script. A resumed script may skip earlier ones."""
@@ -292,7 +298,7 @@ class OptimizerRegistry:
     def start_counting(self, optimizer: Optimizer, number: int, trained: list[int]) -> CountStart:
         """Takes over what an optimizer has loaded. `trained` indexes the tensors that it trains."""
         steps = self.steps_of(optimizer)
-        origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or self.origin_of(number)
+        origin = self.take_loaded_state(optimizer).get(RUN) or self.origin_of(number)
         phase = Phase(number, 0, steps, self.data.machine, trained, own_training().number)
         return CountStart(phase, origin, self.data, self.follower, self)
 

@@ -3,7 +3,7 @@
 With sharded data, a slower machine takes fewer steps per round. The *step ratio* is the number of
 steps that each machine takes in the same time, and the run's *plan* sets it. The *leader* here is
 the optimizer whose rounds choose the plans. A *round* is the exchange of updates after some local
-steps, and a *sweep* is one iteration over a loader.
+steps, and a *sweep* is one iteration over a loader. run_position.py has the run's position.
 """
 
 from __future__ import annotations
@@ -20,12 +20,9 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.coordination.plans.log import log_wrong_ratio
 from thinwire.coordination.plans.plan import Plan
-from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.plans.step_sampler import StepWeights
 from thinwire.coordination.plans.stored import store_plans
-from thinwire.coordination.plans.streak import MIN_ROUNDS
 from thinwire.coordination.plans.timer import StepTimer
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.local_steps.join_protocol.rounds.planning import Planning
@@ -40,16 +37,13 @@ from thinwire.script.join_mode.data.batch_size import (
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import OpenSweep
 from thinwire.script.join_mode.optimizers.join_block import JoinBlock
+from thinwire.script.join_mode.optimizers.ratio_check import RatioCheck
+from thinwire.script.join_mode.optimizers.run_position import PositionInRun
 from thinwire.script.join_mode.optimizers.split_steps import SplitSteps
-from thinwire.script.join_mode.process.first_plan import cache_step_time
 from thinwire.script.join_mode.process.store import training_driver
-from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
-
-MIN_SPEEDUP_TO_WARN = 1.25
-"""If the plan cannot change, a warning is logged when a new plan would give this speedup."""
 
 
 def _store(plans: Sequence[Plan]) -> None:
@@ -88,29 +82,23 @@ class StepCounter:
         )
         rounds.on_detach.callback(self._planning.resign)
         self._speed = command_options()["join"].get("speed") or 0.0
-        self._rounds_seen = 0
-        # The step time is cached once a plan has proved wrong, and then at doubling intervals.
-        self._next_cache_round = math.inf
+        self._ratio_check = RatioCheck(protocol, self._planning)
         self.last_step = 0
         self._steps: tuple[int, ...] = ()  # The step ratio, indexed by machine.
         self._weights: StepWeights
-        self._counted_in_epoch = 0
         # A histogram of the number of batches between two steps.
         self._batches: Counter[int] = Counter()
         self._fetched = 0
         self._may_advise = not protocol.phase.folder and rounds.worker.site.rank == 0
         self._unread: list[int] = []
-        # These are copies, since an overlapped round runs in a thread, and ends at a different step
-        # on each rank.
-        self._last_of_fastest = 0
-        self._run_step = 0
+        # A copy, since an overlapped round runs in a thread, and ends at another step on each rank.
+        self._position = PositionInRun()
         self._is_shortened = False  # Whether sharding reduces the number of steps.
         self._split: SplitSteps | None = None
         if data.division.wants_split:
             self._split = SplitSteps(data, rounds, protocol)
             protocol.on_metadata.append(self._split.compare_times)
         self._loop_counts_epochs: bool | None = None  # Known after the first step.
-        self._has_suggested_speeds = False
         self._follow_plan()
 
     @property
@@ -137,7 +125,7 @@ class StepCounter:
             return Fraction(1)
         if self.last_step:
             # The speed is not enough: the last step may be fixed, or depend on a loader's length.
-            return Fraction(self._last_of_fastest, self.last_step) or None
+            return Fraction(self._position.last_step, self.last_step) or None
         return 1 / self.speed if self.counts_epochs and data.shards_all_loaders else Fraction(1)
 
     @property
@@ -179,9 +167,9 @@ class StepCounter:
             # Without a share, this step makes a round due, in which the machine waits for the end.
             return runner.until_meeting, 1
         step_weight = self._weights.next()
-        self._counted_in_epoch += step_weight
+        self._position.count(step_weight)
         progress = step_weight if (self.scale or 1) > 1 else 1
-        if self._run_step - self._rounds.script_steps > 2 * max(self._steps):
+        if self._position.step - self._rounds.script_steps > 2 * max(self._steps):
             # This machine fell behind while it was slow. It reads the rest of its small shard at
             # the speed that the newest plan has measured, and so catches up.
             newest = data.division.plans[-1].steps
@@ -255,18 +243,12 @@ class StepCounter:
         # A trainer's epochs have whole steps, and a thread of the script must not begin a round.
         is_uneven = batches > 1 and 0 < self.speed < 1 and not self.last_step
         if not is_uneven or current_thread() is not main_thread():
-            self._counted_in_epoch = 0
+            self._position.begin_epoch()
             return
-        # All counts are in steps of the fastest machine. A loader that prefetches ends before the
-        # epoch's last step, so that step is still pending.
+        # A loader that prefetches ends before the epoch's last step, so that step is still pending.
         pending = int((1 if ended_sweep.role.prefetches_last_batch else 0) / self.speed)
-        fastest_steps = math.ceil(ended_sweep.batches_of_fastest() / batches)
-        ahead = self._counted_in_epoch + pending - fastest_steps
-        # A gap of over two steps means that the epoch was resumed, or that this optimizer has
-        # trained on only a part of it.
-        if abs(ahead) > 2 / self.speed:
-            ahead = 0
-        self._counted_in_epoch = max(0, ahead) - pending
+        length = math.ceil(ended_sweep.batches_of_fastest() / batches)
+        ahead = self._position.end_uneven_epoch(length, pending, self.speed)
         self._weights.take_back(max(0, ahead))
         if ahead < 0 and not (rounds.state_keeper.run_has_ended or rounds.is_stepping):
             rounds.count_steps_of_faster_machine(-ahead)
@@ -371,68 +353,10 @@ class StepCounter:
         state = self._protocol.state
         old_plan = data.division.plans[-1]
         self._planning.round_is_applied()
-        self._last_of_fastest = state.last_step
-        self._run_step = state.most_advanced.step if state.most_advanced else 0
+        self._position.follow(state)
         if not old_plan.splits_steps:
             self._update_pacer()
             if self._rounds.worker.site.rank == 0:
-                self._check_step_ratio(old_plan, state.assignment)
+                self._ratio_check.round_ends(old_plan, state.assignment, self._why_plan_is_fixed)
         if self._split is not None:
             self._split.round_is_applied()
-
-    def _check_step_ratio(self, old_plan: Plan, assignment: Assignment) -> None:
-        """Caches this machine's speed if a plan has proved wrong; warns if it cannot change."""
-        balance = assignment.balance
-        plan = assignment.newest
-        self._rounds_seen += 1
-        has_changed = plan.number > old_plan.number and plan.how == "measured"
-        if balance.speeds or has_changed:
-            self._next_cache_round = min(self._next_cache_round, self._rounds_seen)
-        seconds = self._protocol.metadata.report.seconds
-        if seconds and (has_changed or self._rounds_seen >= self._next_cache_round):
-            self._next_cache_round = 2 * self._rounds_seen
-            cache_step_time(seconds)
-        is_lasting = balance.speeds and balance.streak.rounds >= MIN_ROUNDS
-        is_new = self._planning.leads and not self._has_suggested_speeds
-        if is_lasting and is_new and balance.speedup >= MIN_SPEEDUP_TO_WARN:
-            self._has_suggested_speeds = True
-            reason = self._why_plan_is_fixed() or "Another machine's script prevents a new plan"
-            log_wrong_ratio(plan, balance.speeds, balance.speedup, reason)
-
-    def check_checkpoint(self, saved: list[int]) -> None:
-        """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
-        data = self._data
-        speed = Fraction(*saved)
-        if speed != self.speed and data.lengths.has_promised and self._rounds.worker.site.rank == 0:
-            log_warning(
-                "slow-machine",
-                "%s has loaded a checkpoint from a run in which its speed was %.3g, and here it is "
-                "%.3g. So its epochs have another length, and its count of steps does not fit "
-                "them. Start a new run with --speed %.3g on this machine",
-                self._protocol.name, speed, self.speed, speed,
-            )  # fmt: skip
-
-    def check_machines(self, saved: SavedPosition) -> None:
-        """Warns if a checkpoint counted its batches among another number of machines."""
-        N = self._data.division.shards
-        if saved.machines in (0, N) or self._rounds.worker.site.rank:
-            return
-        batches = saved.fetches * abs(N - saved.machines)
-        effect = ""
-        if batches:
-            verb = "are left out" if saved.machines < N else "train twice"
-            effect = (
-                f" If the script skips the {saved.fetches:,} batches that it has had in this "
-                f"epoch, up to {batches:,} batches {verb}."
-            )
-        advice = ""
-        if saved.machines == 1 or self._data.division.splits_steps:
-            batch = "split" if saved.machines == 1 else "keep"
-            advice = f". Split steps count as one machine's: start a new run with --batch {batch}"
-        log_warning(
-            "partial-resume",
-            "%s has loaded a checkpoint from %d machines, and the run now has %d, so an epoch has "
-            "%.2g times as many steps.%s A script that derives its epoch and its schedule from its "
-            "step is off by that factor, too%s",
-            self._protocol.name, saved.machines, N, saved.machines / N, effect, advice,
-        )  # fmt: skip

@@ -7,12 +7,12 @@ as a dataset at an absolute path, and those may be stale.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.base.text import one_line
 from thinwire.coordination.machine.data_files import checksums_of
-from thinwire.coordination.machine.inputs import is_cache, is_in_host_copy
+from thinwire.coordination.machine.inputs import is_cache, is_in_host_copy, needed_files
 from thinwire.coordination.machine.program import MAX_NAME, input_files
 from thinwire.script.join_mode.watch.content import Probe, differing_samples
 
@@ -23,20 +23,22 @@ UNKNOWN_CAUSE = (
 
 
 class HostInputs(NamedTuple):
-    """What a script that starts at step 0 has read by its first step.
+    """What a script has read by its first step. Only `needed` is known after a resume.
 
     Args:
         checksums: the checksum of each input file, by a name that all machines share.
         batch: a summary of the first batch; empty if that batch was split.
+        needed: the files that the other machines must have; see `needed_files`.
     """
 
     checksums: Mapping[str, str] = {}
     batch: Probe = []  # noqa: RUF012
+    needed: Sequence[str] = ()
 
     @staticmethod
     def of(batch: Probe) -> HostInputs:
         """Returns the inputs of this process."""
-        return HostInputs(checksums_of(input_files()), batch)
+        return HostInputs(checksums_of(input_files()), batch, needed_files())
 
     def refusal(self, other: HostInputs, probe: Probe, other_probe: Probe) -> str:
         """Returns how this host's inputs differ from another machine's, and the fix; or "".

@@ -24,6 +24,7 @@ from thinwire.base.text import one_line
 from thinwire.base.warning import warn_once
 from thinwire.coordination.machine.channel import RUNNING, Channel
 from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.machine.inputs import why_lacking
 from thinwire.coordination.machine.program import Program, in_words, own_program
 from thinwire.coordination.membership.peers import Peers
 from thinwire.coordination.membership.rendezvous import START_TIMEOUT
@@ -257,6 +258,8 @@ def _compare(
     recipe: TrainingRecipe, identity: MachineId, machine: int, other: TrainingRecipe
 ) -> None:
     """Raises a ConfigError if another machine's recipe differs; ignores a damaged one."""
+    if machine == 0 and (reason := why_lacking(other.inputs.needed)):
+        raise ConfigError(f"this machine is refused, since {reason}")
     arguments = ""
     difference = ""
     with suppress(ValueError, TypeError, AttributeError):

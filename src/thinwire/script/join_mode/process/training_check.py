@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from thinwire.base.command import started_machines
 from thinwire.base.system import REAL
 from thinwire.coordination.machine.channel import NEW_EXPERIMENT, Channel
+from thinwire.coordination.machine.inputs import needed_files
 from thinwire.coordination.state.phases import has_rounds
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
@@ -86,6 +87,8 @@ class TrainingCheck:
             if started_machines() is not None and not (steps or number):
                 batch = self._data.samples.first_summary if is_whole else []
                 recipe = recipe._replace(inputs=HostInputs.of(batch))
+            elif started_machines() is not None:
+                recipe = recipe._replace(inputs=HostInputs(needed=needed_files()))
             earlier = drive(read_recipe(number, identity.machine))
             if not steps and self._data.division.splits_steps:
                 self._check_same_beginning(_why_other_beginning(recipe, earlier, number), optimizer)

@@ -43,10 +43,8 @@ HANDLER_INTERVAL = 0.02
 FIRST_STEPS = 16
 """After this many steps, new signal handlers are detected only every `HANDLER_INTERVAL` seconds."""
 ENDS_BEHIND = (
-    "the script has ended before it reached the run's step, so it has trained nothing. It may have "
-    "stopped early on scores from steps that it only passed through, or have resumed without its "
-    "optimizer's state. Let it resume from a recent checkpoint with that state, or start a new run "
-    "with --fresh"
+    "the script has ended, but lacks steps of the run, so its results are not the run's. Let it "
+    "resume from a checkpoint with its optimizer's state, or start a new run with --fresh"
 )
 
 
@@ -66,7 +64,7 @@ class Reporter:
     """
 
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
-        self.catch_up = CatchUpWatch(channel, lambda: data.sweeps.is_nested)
+        self.catch_up = CatchUpWatch(channel, data.machine, lambda: data.sweeps.is_nested)
         self._data = data
         self._counts = counts
         self._channel = channel
@@ -144,6 +142,8 @@ class Reporter:
             self._wrap_signal_handlers()
         if not self.tracker.reports:
             return
+        if self._calls == FIRST_STEPS:
+            self.catch_up.script_trains()
         status = self._status
         status.taken += 1
         status.step_weight = weight

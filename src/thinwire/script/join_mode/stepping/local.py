@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from fractions import Fraction
 from functools import partial
 from math import inf
 from typing import Any, cast
@@ -44,6 +45,7 @@ from thinwire.script.join_mode.optimizers.registry import (
     OptimizerRegistry,
     param_indices,
 )
+from thinwire.script.join_mode.optimizers.resume_checks import check_machines, check_speed
 from thinwire.script.join_mode.optimizers.state import (
     IN_DATA,
     RUN,
@@ -243,7 +245,7 @@ class LocalStepping(Stepping):
         rank, size = own_ranks()
         protocol = self._new_protocol(phase, may_pause and _can_pause(optimizer))
         script_steps = registry.steps_of(optimizer)
-        loaded = LOADED_STATES.pop(optimizer, {})
+        loaded = registry.take_loaded_state(optimizer)
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
         protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
@@ -322,9 +324,10 @@ class LocalStepping(Stepping):
         for check in checks:
             check.compare()
             rounds.runner.on_applied.append(check.compare)
-        if RUN in loaded and IN_DATA in loaded:
-            keeper.step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
-            keeper.step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
+        if RUN in loaded and IN_DATA in loaded and rounds.worker.site.rank == 0:
+            speed = Fraction(*loaded.get(SPEED, [1, 1]))
+            check_speed(self._data, speed, keeper.step_counter.speed)
+            check_machines(self._data, SavedPosition(*loaded[IN_DATA]))
 
     def _subscribe(self, rounds: ScriptRounds) -> None:
         self._wrappers.attach(rounds)

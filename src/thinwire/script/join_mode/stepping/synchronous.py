@@ -180,7 +180,7 @@ class SynchronousStepping(Stepping):
             self.session.store_at_interrupt()
 
     def is_behind(self) -> bool:
-        return self.session is not None and self.session.replica.is_behind
+        return self.session is not None and self.session.lacks_steps
 
     def script_has_ended(self) -> None:
         if self.session is not None:

@@ -120,6 +120,11 @@ class BatchDrops:
         place = self._splitter.part.place
         return self._activity.fit is None and place != () and place < self._furthest.place
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether another machine has the gradient of a batch that this script has not reached."""
+        return bool(self._furthest.place) and not self._furthest.is_empty
+
     def follow(self, furthest: BatchLabel) -> None:
         """Records the furthest batch of any machine, after a void exchange."""
         self._furthest = furthest._replace(place=tuple(furthest.place))

@@ -1,4 +1,4 @@
-"""Stores the run's state when Ctrl-C or SIGTERM is about to end a script with synchronous steps.
+"""Stores the run's state when Ctrl-C, SIGTERM or a closed terminal is about to end a script.
 
 A script that handles a signal itself is left alone: it saves a checkpoint, or keeps training.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 from typing import Protocol
 
+from thinwire.base.platforms import signals_named
 from thinwire.sync.common.interrupts import Interrupts
 
 
@@ -42,6 +43,7 @@ class InterruptHandler:
             numbers.append(signal.SIGINT)
         if not has_ranks and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             numbers.append(signal.SIGTERM)
+        numbers += [n for n in signals_named("SIGHUP") if signal.getsignal(n) == signal.SIG_DFL]
         self.signals.install(numbers)
 
     def _signal_arrives(self, _: bool) -> None:
@@ -54,6 +56,6 @@ class InterruptHandler:
                 self._training.store_state()
         finally:
             self._is_storing = False
-            if number == signal.SIGTERM:
+            if number != signal.SIGINT:
                 signal.signal(number, signal.SIG_DFL)
                 signal.raise_signal(number)

@@ -48,11 +48,12 @@ NOT_FINITE = (
 )
 LOST_STEPS = (
     "the machines that had the run's state are gone, and this script has already passed through {} "
-    "steps that its weights lack. Run the same command again, to continue from the stored state"
+    "steps that its weights lack. Run the command again. With --continue on the listener, it goes "
+    "on from the stored state"
 )
 NO_STATE_IN_EVALUATION = (
     "the interrupt has stored no state, since the script was evaluating and may have swapped its "
-    "weights. The same command continues from the last checkpoint or stored state"
+    "weights. The run keeps the last state that was stored before, if any"
 )
 CAPTURED_STEP = (
     "the script captures its optimizer's step in a CUDA graph, whose replays exchange nothing. So "
@@ -306,6 +307,11 @@ class SyncSession:
         return not any(map(self.replica.steps_behind, self.replica.trained.values()))
 
     # The end.
+
+    @property
+    def lacks_steps(self) -> bool:
+        """Whether the run has taken a step, or is about to, that the script has not reached."""
+        return self.replica.is_behind or self._drops.is_awaited
 
     def store_at_interrupt(self) -> None:
         """Stores the newest model's state if this machine has it, so that no step is lost."""

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+import torch
+
 from thinwire.script.join_mode.watch.generators import (
     HOST_RNGS,
     IsolatedRNGState,
@@ -104,6 +106,12 @@ class ScriptRNG:
     def agree(self, point: int) -> None:
         """Sets the script's RNG state to the run's, at a point with the same id on all machines."""
         self._set_states(self._agree(point, self._states()))
+
+    def agree_on_generator(self, generator: torch.Generator, point: int) -> None:
+        """Like `agree`, for a sampler's own generator, which a resumed script has seeded anew."""
+        _, *others = self._states()  # The first of `HOST_RNGS` is a generator of torch, too.
+        state, *_ = self._agree(point, [generator.get_state(), *others])
+        generator.set_state(state)
 
     def for_source(self, seeds: Seeds) -> IsolatedRNGState:
         """Returns a copy of the run's RNG state for a sampler.
