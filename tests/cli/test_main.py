@@ -87,6 +87,7 @@ def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run
         "--join",
         "--machines",
         "--fresh",
+        "--continue",
         "--log",
         "--help",
     ]

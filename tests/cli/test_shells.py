@@ -45,5 +45,5 @@ def test_a_listener_that_nobody_reaches_mentions_the_firewall(
     channel = FolderChannel(tmp_path)
     channel.publish(ClusterView(peers))
     with caplog.at_level(logging.INFO, "thinwire"):
-        assert machine._RealCommand(host, channel).run(SimpleNamespace()) == 0
+        assert machine._RealCommand(host, channel).run(SimpleNamespace(has_local_steps=True)) == 0
     assert ("a firewall may block TCP port 7077" in caplog.text) == mentions

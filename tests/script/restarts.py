@@ -229,14 +229,14 @@ class Pair:
             return [self.desk.start("--hosts", "pc2", *options)]
         meeting = tempfile.mkdtemp(dir=self._root)
         first = self.desk.start(*options, MEETING=meeting)
-        until(lambda: "this is machine" in self.desk.output or first.poll() is not None)
+        until(lambda: "this is machine" in self.desk.output or first.poll() is not None, 100)
         invitation = invitation_in(self.desk.project / f"thinwire-run-{self._port}").text
         return [first, self.second.start(*shared, MEETING=meeting, THINWIRE_JOIN=invitation)]
 
 
 def stop_at(computer: Computer, moment: int, process: subprocess.Popen[bytes]) -> None:
     """Waits until a script that has just been started has reached a moment, or has ended."""
-    until(lambda: (computer.home / "stopped").exists() or process.poll() is not None)
+    until(lambda: (computer.home / "stopped").exists() or process.poll() is not None, 100)
     (computer.home / f"stop-at-{moment}").unlink()
 
 

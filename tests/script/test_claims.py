@@ -57,7 +57,7 @@ def test_a_speedup_is_logged_only_against_a_current_whole_step(monkeypatch, is_c
         steps.review_ends(
             dict.fromkeys((0, 1), Report(step, is_whole_current=is_current)), 0, reviewer
         )
-    steps.log_end(sent=0, received=0)
+    steps.log_end(sent=0, received=0, is_complete=True)
     assert ("1.50 times as fast" in logged[-1]) == is_current
     assert ("A step took 1 s, 25% of it waiting" in logged[-1]) != is_current
 
@@ -70,7 +70,7 @@ def test_the_optimizers_of_one_batch_count_as_one_step(monkeypatch) -> None:
         steps.step_ends(now=1.0 + index)
         for optimizer in range(2):
             steps.count_step(optimizer, (0, index))
-    steps.log_end(sent=0, received=0)
+    steps.log_end(sent=0, received=0, is_complete=True)
     assert logged[-1].startswith("finished 3 synchronous steps")
 
 

@@ -186,7 +186,7 @@ def test_a_run_that_is_interrupted_in_its_second_phase_continues(checkpoint, mac
     assert "storing the run's state" in logs[0], logs
     for ready in Path().glob("*.ready"):
         ready.unlink()
-    started = start_both(script, machines, monkeypatch, command)
+    started = start_both(script, machines, monkeypatch, command, first_options="--continue")
     logs = logs_of(*started)
     assert [each.returncode for each in started] == [0, 0], logs
     if checkpoint == "weights only":  # One machine, too, resumes without the momentum.

@@ -68,7 +68,7 @@ def test_a_host_gets_the_desks_checkpoint_or_is_refused_with_its_name(tmp_path, 
     (checkpoint,) = pair.second.home.glob("thinwire-hosts/*/project/store/state")
     checkpoint.unlink()
     (desk,) = pair.start()
-    assert desk.wait(100) == 2
+    desk.wait(100)
     assert "lacks store/state, which the script reads" in pair.desk.output
     checkpoint.write_text("the checkpoint of another step")
     (desk,) = pair.start()

@@ -187,8 +187,8 @@ def test_a_script_that_ends_before_the_step_of_the_run_fails(run) -> None:
     first.terminate()
     assert "storing the run's state" in first.communicate(timeout=200)[1]
     Path("short").touch()
-    first = run.listen("--sync gradients")
-    assert "has trained nothing" in " ".join(first.communicate(timeout=200)[1].split())
+    first = run.listen("--continue --sync gradients")
+    assert "lacks steps of the run" in " ".join(first.communicate(timeout=200)[1].split())
     assert first.returncode == 1
     assert not Path("machine-0.pt").exists()
 
@@ -212,7 +212,7 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
     ended(first, second)
     assert re.search(r"after \d+ steps", thinwire("export", "run", "out"))
     Path("held").unlink()
-    _, (log,) = ended(run.listen("--sync gradients"))
+    _, (log,) = ended(run.listen("--continue --sync gradients"))
     assert "the run's stored state is at step" in log
     assert run.distance(0) < 0.02
 

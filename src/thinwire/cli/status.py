@@ -83,8 +83,8 @@ def stop(place: PlaceOrHere = None, key: Key = None) -> None:
     """Stop all machines of a run, and wait until they have stopped.
 
     After a last exchange, each script receives SIGTERM so that it can save, and
-    each `thinwire run` exits with 0. To go on from the run's stored state, run the
-    same commands again, with --continue on the listener.
+    each `thinwire run` exits with 0. To go on from the run's stored state, run
+    the same commands again, with --continue on the listener.
     """
     from thinwire.cli.job.record import JobRecord
     from thinwire.cli.join.failover import Service

@@ -23,7 +23,7 @@ from thinwire.errors import AFTER_LOSS, ThinwireError, TransportError
 from thinwire.transport.ranks.lanes import reason_of
 
 DEFAULT_HOOK_PACKAGES = (
-    "sys", "torch", "exceptiongroup", "typer", "apport_python_hook", "thinwire_startup",
+    "sys", "torch", "exceptiongroup", "typer", "apport_python_hook", "thinwire", "thinwire_startup",
 )  # fmt: skip
 """Packages that install a `sys.excepthook` without the script asking for one."""
 _IMPORT = re.compile(r"\s*(import|from)\b.*\bthinwire\b")

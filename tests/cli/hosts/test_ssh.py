@@ -123,7 +123,7 @@ def test_an_interrupted_run_continues_with_other_hosts(lan, hosts) -> None:
     os.killpg(started.pid, signal.SIGINT)
     ended(started, -signal.SIGINT)
     (lan.folder / "held").unlink()
-    output = ended(lan.start(*RUN, "pc3", "python", "train.py"))
+    output = ended(lan.start(*RUN, "pc3", "--continue", "python", "train.py"))
     assert "the run's stored state is at step" in output
     assert "with 12" in output
     assert_model_of_one_machine(lan, ["pc3"])

@@ -116,7 +116,19 @@ def test_a_machine_that_is_ready_sooner_follows_into_the_new_experiment(desk) ->
     assert "[old-run]" not in log
     assert log.count(f"The old run is kept in {kept}: to return to it") == 1
     desk.folder = kept
-    assert desk.trains(desk.start("first", 1)) == old
+    assert desk.trains(desk.start("first", 1, options="--continue")) == old
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("desk", ["listener"], indirect=True)
+def test_a_listener_starts_over_unless_it_is_asked_to_continue(desk) -> None:
+    seeds = []
+    for options in ("", "--continue", "--restart", ""):
+        seeds.append(desk.trains(first := desk.start("first", 1, options=options)))
+        log = interrupt(first)
+    assert seeds[0] == seeds[1] == seeds[2] != seeds[3]
+    assert "the script starts as it would on one machine" in log
+    assert len(desk.kept) == 1
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire.cli.join.fast_forward import remove_fast_forward_files
+from thinwire.cli.join.fast_forward import clean_up_files
 from thinwire.coordination.machine.channel import FolderChannel
 from thinwire.sync.common.catch_up import CatchUpWatch
 
@@ -28,8 +28,9 @@ def watch(tmp_path, monkeypatch):
 
 
 def files_left() -> list[str]:
-    remove_fast_forward_files(Path("../channel"))
-    return sorted(path.as_posix() for path in Path().rglob("*"))
+    clean_up_files(FolderChannel(Path("../channel")))
+    paths = (path for path in Path().rglob("*") if path.parts[0] != "thinwire-kept")
+    return sorted(path.as_posix() for path in paths)
 
 
 @pytest.mark.parametrize("has_caught_up", [True, False])

@@ -60,7 +60,7 @@ _PROBLEM = re.compile(
 """Matches the lines that are shown here: thinwire's warnings, exceptions, and logged problems."""
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
-_REFUSAL = "thinwire: this machine is refused"
+REFUSAL = "thinwire: this machine is refused"
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
 
 
@@ -350,7 +350,7 @@ class RemoteHost:
             # A progress bar ends with a carriage return.
             text = with_own_names(line.decode(errors="replace").rstrip().rpartition("\r")[2])
             last_line = text or last_line
-            if _ERROR.match(text) or text.startswith(_REFUSAL):
+            if _ERROR.match(text) or text.startswith(REFUSAL):
                 self.first_error = self.first_error or text
             if _PROBLEM.match(text) and not text.endswith(_OF_WHOLE_RUN):
                 self._show_problem(text)

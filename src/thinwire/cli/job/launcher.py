@@ -21,7 +21,7 @@ from thinwire.base.network import family_of
 from thinwire.base.warning import log_warning
 from thinwire.cli.hosts.group import RECONNECT_INTERVAL, Hosts
 from thinwire.cli.hosts.messages import Start
-from thinwire.cli.hosts.remote import SSH_FAILED
+from thinwire.cli.hosts.remote import REFUSAL, SSH_FAILED
 from thinwire.cli.hosts.ssh import HOST_RANKS, HostOptions
 from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.invitation import VARIABLE, Invitation
@@ -199,7 +199,10 @@ class _HostWatch:
 
 
 def _failure_of_host(hosts: Hosts, only_deaths: bool = False) -> str:
-    """Describes a host that has died or, unless `only_deaths`, one whose command has failed."""
+    """Describes a host that was refused, has died or, unless `only_deaths`, has failed."""
+    for remote in hosts.remotes:
+        if remote.first_error.startswith(REFUSAL):
+            return f"{remote.name.login}: {remote.first_error.removeprefix('thinwire: ')}"
     ended = [(r, code) for r, code in zip(hosts.remotes, hosts.wait(0), strict=True) if code]
     for remote, code in ended:
         if code == SSH_FAILED:

@@ -316,7 +316,7 @@ class SaveCheck:
             if without_saves := sorted(saves_by_member.keys() - set(matching)):
                 text += f". No save was seen on {board.noun}s {without_saves}"
             if missing := sorted(board.other_members() - saves_by_member.keys()):
-                text += f". Machines {missing} have not finished; each compares saves when it ends"
+                text += f". Machines {missing} had not finished; each compares saves when it ends"
         if board.expects_all_to_save or board.member == 0:
             self._last_line = partial(LOG.info, "%s", text)
 
