@@ -1,6 +1,8 @@
 """Split calls give each machine whole outputs, and their mean gradient is one machine's."""
 
 import copy
+import gc
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from threading import Barrier
@@ -198,3 +200,33 @@ def test_the_parts_of_a_compiled_mean_are_weighted_by_its_divisor():
     torch.compiler.reset()
     module.compile(backend="aot_eager")
     assert survivor.call(module, X, Y)[1].item() == pytest.approx(expected)
+
+
+class Narrows(nn.Linear):
+    def forward(self, x):
+        return super().forward(x)[:, : 3 + int((x[:, 0] > 9).any())]
+
+
+def test_parts_of_unequal_width_give_the_whole_calls_output() -> None:
+    torch.manual_seed(0)
+    model = Narrows(5, 5)
+    layouts = {Narrows: check_call(model, model, Arguments((X,), {}))}
+    x = X.index_fill(0, torch.tensor(4), 10)
+    link = Link(is_up=True)
+    with ThreadPoolExecutor(2) as pool:
+        calls = [pool.submit(Machine(n, link, layouts).call, copy.deepcopy(model), x) for n in ROWS]
+    for call in calls:
+        torch.testing.assert_close(call.result(), model(x))
+
+
+def test_a_kept_loss_holds_no_tensor_of_its_batch() -> None:
+    model = nn.Linear(5, 5)
+    layouts = {nn.Linear: check_call(model, model, Arguments((X,), {}))}
+    machine = Machine(0, Link(is_up=False), layouts)
+    batch = X.clone()
+    reference = weakref.ref(batch)
+    loss = machine.call(model, batch).square().mean()
+    loss.backward()
+    del batch, machine
+    gc.collect()
+    assert (loss.grad_fn is not None, reference()) == (True, None)

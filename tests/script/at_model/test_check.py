@@ -243,3 +243,25 @@ def test_a_call_whose_gradients_never_fit_is_refused():
 
     with pytest.raises(NotAdditive, match="more GPU memory"):
         kinds_of(Model(lambda m, h, y: (h.register_hook(failing), h)[1]))
+
+
+@pytest.mark.parametrize("place", ["a dictionary", "a number", "a nested list", "a closure"])
+def test_a_call_that_leaves_something_of_its_rows_is_not_split(place) -> None:
+    outside = []
+
+    class Keeps(nn.Linear):
+        def forward(self, x):
+            hidden = super().forward(x)
+            if place == "a dictionary":
+                self.notes["hidden"] = hidden
+            elif place == "a number":
+                self.notes["mean"] = hidden.mean().item()
+            else:
+                (outside if place == "a closure" else self.notes["layers"])[:] = [hidden.detach()]
+            return hidden
+
+    model = Keeps(5, 5)
+    model.notes = {"layers": []}
+    with pytest.raises(NotAdditive, match="keeps"):
+        check_call(model, model, Arguments((torch.randn(9, 5),), {}))
+    assert list(model.notes) == ["layers"]

@@ -19,6 +19,7 @@ from thinwire.base.private_apis.torch import TORCH, BeforeCall, is_forced_eager,
 Call = Callable[..., Any]
 CallWrapper = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
 """Gets a module, the function that calls it, and the arguments. Returns the call's result."""
+_READING_TAGS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 
 
 def flatten(value: Any) -> tuple[list[Any], Any]:
@@ -169,20 +170,21 @@ class WriteLog(TorchDispatchMode):
                 self.originals[id(tensor)] = tensor, tensor.data.clone()
 
 
-class DtypeLog(TorchDispatchMode):
-    """Records the types in which operations compute, after any cast by autocast.
+class OperationLog(TorchDispatchMode):
+    """Reports each operation's inputs and outputs, and whether it turns values into sizes."""
 
-    Attributes:
-        dtypes: the types of all results so far.
-    """
-
-    def __init__(self) -> None:
+    def __init__(self, report: Callable[[list[Tensor], list[Tensor], bool], None]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.dtypes: set[torch.dtype] = set()
+        self._report = report
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        self.dtypes.update(each.dtype for each in flatten(result)[0] if isinstance(each, Tensor))
+        inputs = [*filter(torch.is_tensor, flatten((args, kwargs))[0])]
+        reads = func.overloadpacket is torch.ops.aten._pack_padded_sequence
+        reads |= not _READING_TAGS.isdisjoint(func.tags)
+        if func.overloadpacket is torch.ops.aten.index:  # Only a mask gives it a varying shape.
+            reads = any(each.dtype in (torch.bool, torch.uint8) for each in inputs[1:])
+        self._report(inputs, [*filter(torch.is_tensor, flatten(result)[0])], reads)
         return result
 
 

@@ -10,6 +10,7 @@ gradient for all rows. Each machine continues the backward pass with its own.
     state.py      undoes what a forward pass does to a module and to the random generators
     dropout.py    switches dropout off while a call is checked
     check.py      checks once that a call's parts add up to the whole call
+    traces.py     finds what a call keeps of its rows, and whether its shapes follow their values
     checks.py     runs that check for each kind of call, and keeps the results
     call.py       one split call: its outputs, and what is needed to repeat any machine's rows
     peers.py      connects the calls to the other machines

@@ -84,10 +84,17 @@ class Peers(Protocol):
 
 
 class _Scalars(NamedTuple):
-    """The scalar outputs of one part: their `loss_checksum`, and each one's value and weight."""
+    """What the machines must know of each other's part before their scripts get any output.
+
+    Args:
+        form: the `loss_checksum` of the part's outputs.
+        pairs: the value and the weight of each scalar output.
+        shapes: the shape of each other output, without its first dimension.
+    """
 
     form: int = 0
     pairs: Sequence[Sequence[float]] = ()
+    shapes: str = ""
 
 
 class _NoteHead(NamedTuple):
@@ -143,10 +150,7 @@ class SplitCall:
         inputs = [arguments.leaves[index] for index in arguments.cut]
         self._earlier_calls = [t.source.call for t in inputs if is_split_output(t, shares)]
         self._fingerprint = fingerprint_of([t for t in inputs if not is_split_output(t, shares)])
-        # For each scalar, the factor with which each machine's value enters it.
-        self._factors: dict[int, dict[int, float]] = {}
-        # Each whole output's gradient, summed over the backward passes since the last exchange.
-        self._gradients: dict[int, Tensor] = {}
+        self._backward = _Backward(shares, arguments.rows)
 
     def run(self) -> Any:
         """Returns the whole outputs."""
@@ -159,8 +163,9 @@ class SplitCall:
         outputs, structure = flatten(result)
         parts = self._scalars_of_parts(outputs)
         form = self._layout.form
-        if form and any(part.form not in (0, form) for part in parts.values()):
-            # The loss has a term that the check has not seen, so each machine computes all rows.
+        has_new_term = form and any(part.form not in (0, form) for part in parts.values())
+        if has_new_term or len({part.shapes for part in parts.values()}) > 1:
+            # The check has not seen such parts, so each machine computes all rows.
             return self._call_again(lambda tensor: tensor, min(shares.rows))
         scalars = self._whole_scalars(parts)
         for index, (own, kind) in enumerate(zip([*outputs], kinds, strict=True)):
@@ -168,11 +173,15 @@ class SplitCall:
                 per_row = len(own) // len(shares.own_rows)
                 provide = partial(self._whole_rows, index, own.detach())
                 deferred = partial(Deferred, own, per_row * self._arguments.rows, provide)
-                outputs[index] = _stand_for_whole(own, deferred, partial(self._pass_back, index))
+                outputs[index] = _stand_for_whole(
+                    own, deferred, partial(self._backward.pass_back, index)
+                )
                 outputs[index].source = _Source(self, index, own)
             elif index in scalars:
                 whole = partial(torch.full_like, own, scalars[index])
-                outputs[index] = _stand_for_whole(own, whole, partial(self._pass_back, index))
+                outputs[index] = _stand_for_whole(
+                    own, whole, partial(self._backward.pass_back, index)
+                )
         return unflatten(outputs, structure)
 
     def _own_rows_of(self, tensor: Tensor) -> Tensor:
@@ -195,7 +204,8 @@ class SplitCall:
 
     def _scalars_of_parts(self, outputs: Sequence[Any]) -> dict[int, _Scalars]:
         """Returns the scalars of each machine that has rows, given this machine's outputs."""
-        if not (indices := self._scalar_indices):
+        indices = self._scalar_indices
+        if not (indices or self._layout.shapes_may_differ):
             return {}
         shares = self.shares
         divisors = self._layout.divisors
@@ -206,7 +216,8 @@ class SplitCall:
                 [float(outputs[n].data), weight_of(divisors[n], outputs[n], len(rows), all_rows)]
                 for n in indices
             ]
-            return _Scalars(loss_checksum(outputs), pairs)
+            shapes = [(*each.shape[1:],) for each in outputs if torch.is_tensor(each)]
+            return _Scalars(loss_checksum(outputs), pairs, str(shapes))
 
         own = describe(outputs, shares.own_rows)
         parts = {m: _Scalars(*head.scalars) for m, (head, _) in self._swap(SCALARS, own).items()}
@@ -226,7 +237,7 @@ class SplitCall:
             factors = dict.fromkeys(pairs, 1.0)
             if kinds[index] is Kind.MEAN and (total := sum(weight for _, weight in pairs.values())):
                 factors = {machine: weight / total for machine, (_, weight) in pairs.items()}
-            self._factors[index] = factors
+            self._backward.factors[index] = factors
             # A part without any label has a loss of NaN, and a factor of 0.
             values[index] = sum(factors[m] * value for m, (value, _) in pairs.items() if factors[m])
         return values
@@ -317,26 +328,15 @@ class SplitCall:
 
     # The backward pass.
 
-    def _pass_back(self, index: int, gradient: Tensor) -> Tensor:
-        """Returns the gradient for this machine's part of an output, given that of the whole."""
-        earlier = self._gradients.get(index)
-        self._gradients[index] = gradient.detach() + (0 if earlier is None else earlier)
-        shares = self.shares
-        return self._part_of(gradient, index, shares.machine, shares.own_rows) / shares.fraction
-
-    def _part_of(self, gradient: Tensor, index: int, machine: int, rows: Positions) -> Tensor:
-        if index in self._factors:
-            return gradient * self._factors[index].get(machine, 0.0)
-        return select(gradient, rows, len(gradient) // self._arguments.rows)
-
     def add_gradients(self, factors: Mapping[int, float], params: Sequence[Tensor]) -> None:
         """Repeats some machines' passes, and adds their gradients times a factor to `params`."""
         grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
-        for machine, rows in self.shares.rows.items() if self._gradients else ():
+        gradients = self._backward.gradients
+        for machine, rows in self.shares.rows.items() if gradients else ():
             with torch.enable_grad():
                 outputs = self._repeat(machine)
-            seeds = [self._part_of(g, n, machine, rows) for n, g in self._gradients.items()]
-            grads = grad([outputs[n] for n in self._gradients], params, seeds, allow_unused=True)
+            seeds = [self._backward.part_of(g, n, machine, rows) for n, g in gradients.items()]
+            grads = grad([outputs[n] for n in gradients], params, seeds, allow_unused=True)
             for p, each in zip(params, grads, strict=True):
                 if each is not None:
                     p.grad = torch.zeros_like(p) if p.grad is None else p.grad
@@ -344,7 +344,35 @@ class SplitCall:
 
     def forget_gradients(self) -> None:
         """Discards the gradients of the backward passes so far."""
-        self._gradients = {}
+        self._backward.gradients = {}
+
+
+class _Backward:
+    """All that the graph keeps of a call. It has no input, since a script may keep each loss.
+
+    Attributes:
+        factors: for each scalar, the factor with which each machine's value enters it.
+        gradients: each whole output's gradient, summed over the passes since the last exchange.
+    """
+
+    def __init__(self, shares: Shares, all_rows: int) -> None:
+        self.factors: dict[int, dict[int, float]] = {}
+        self.gradients: dict[int, Tensor] = {}
+        self._shares = shares
+        self._all_rows = all_rows
+
+    def pass_back(self, index: int, gradient: Tensor) -> Tensor:
+        """Returns the gradient for this machine's part of an output, given that of the whole."""
+        earlier = self.gradients.get(index)
+        self.gradients[index] = gradient.detach() + (0 if earlier is None else earlier)
+        shares = self._shares
+        return self.part_of(gradient, index, shares.machine, shares.own_rows) / shares.fraction
+
+    def part_of(self, gradient: Tensor, index: int, machine: int, rows: Positions) -> Tensor:
+        """Returns what a machine's rows get of a whole output's gradient."""
+        if index in self.factors:
+            return gradient * self.factors[index].get(machine, 0.0)
+        return select(gradient, rows, len(gradient) // self._all_rows)
 
 
 class _Source(NamedTuple):

@@ -1,6 +1,7 @@
 """Checks that the parts of a model's call add up to the whole call.
 
-The call runs forward on all rows, and on two parts of unequal size. The parts must give the whole
+A first pass shows that no tensor of the rows leaves the call except through its outputs. The call
+then runs forward on all rows, and on two parts of unequal size. The parts must give the whole
 call's outputs, and change the module in the same way. Then the gradients of two parts must add up.
 Backward passes cost the most, so those two parts divide only a sample of the rows.
 
@@ -19,7 +20,7 @@ import inspect
 import math
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -30,7 +31,6 @@ from torch.autograd.graph import get_gradient_edge
 from thinwire.base import host
 from thinwire.base.private_apis.module_calls import (
     Call,
-    DtypeLog,
     flatten,
     forward_hooks,
     outside_write_logs,
@@ -44,6 +44,7 @@ from thinwire.script.join_mode.split.at_model.state import (
     seeded,
     without_trace,
 )
+from thinwire.script.join_mode.split.at_model.traces import RowTrace
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
 from thinwire.script.join_mode.split.terms import LossGraph
@@ -87,12 +88,14 @@ class Layout(NamedTuple):
         divisors: reads the divisor of each mean among the outputs, by the index of its leaf.
         is_random: whether the call uses torch's generators.
         form: the `loss_checksum` of the outputs; 0 if it may change with the rows.
+        shapes_may_differ: whether the shape of a row's outputs may depend on the other rows.
     """
 
     kinds: Sequence[Kind]
     divisors: dict[int, LossDivisors]
     is_random: bool
     form: int
+    shapes_may_differ: bool
 
 
 class NotAdditive(Exception):
@@ -165,6 +168,8 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
     count = min(GRADIENT_ROWS, eager_rows)
     # The rows are spread out, since a batch may be sorted.
     sample = tuple(row * rows // count for row in range(count))
+    trace = passes.trace(sample[:MIN_EAGER_ROWS])
+    keeps_rows = trace.has_kept_rows()
     # The sample is first, since only eager passes show what a call does to its module.
     of_sample = passes.compare(sample, has_gradients=True)
     comparison = of_sample if sample == all_rows else passes.compare(all_rows, has_gradients=False)
@@ -174,10 +179,12 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
         among_others = passes.run(tuple(row - row % 3 for row in all_rows), seed=0)
         comparison.check_first_part(among_others, kinds)
     of_sample.check_gradients(kinds)
+    if keeps_rows:  # The script could read that tensor, or add it to its loss.
+        raise NotSeparable("keeps a tensor of its samples beside its outputs")
     # The dropout that was switched off is random, too.
     has_dropout = passes.has_dropout or any(isinstance(m, DROPOUTS) for m in module.modules())
     form = passes.forms.pop() if len(passes.forms) == 1 else 0
-    return Layout(kinds, passes.divisors, passes.is_random or has_dropout, form)
+    return Layout(kinds, passes.divisors, passes.is_random or has_dropout, form, trace.reads_values)
 
 
 @contextmanager
@@ -229,7 +236,7 @@ class _Passes:
         self._params = [p for p in module.parameters() if p.requires_grad]
         self._generators = generators_of(self._params[0].device)
         self._without_dropout = WithoutDropout()
-        self._dtype_log = DtypeLog()
+        self._dtypes: set[torch.dtype] = set()
         self._changed_names: set[str] = set()
 
     @property
@@ -245,18 +252,27 @@ class _Passes:
         whole = self.run(positions, 0, has_gradients)
         again = self.run(positions, 1, has_gradients) if self.is_random else whole
         results = [self.run(part, seed, has_gradients) for seed, part in enumerate(parts, 2)]
-        tolerance = _tolerance(self._module, self._dtype_log.dtypes)
+        tolerance = _tolerance(self._module, self._dtypes)
         return _Comparison(whole, again, results, parts, tolerance)
 
+    def trace(self, positions: Positions) -> RowTrace:
+        """Runs the call on some rows, and keeps nothing but its trace."""
+        trace = RowTrace()
+        with _reporting_failure(), ExitStack() as stack:
+            stack.enter_context(eagerly())
+            stack.enter_context(seeded(self._generators, 0))
+            stack.enter_context(without_trace(self._module))
+            stack.enter_context(self._without_dropout)
+            stack.enter_context(trace.recording())
+            self._forward(lambda t: trace.add_rows(select(t.detach(), positions)))
+        self._dtypes = trace.dtypes
+        return trace
+
     def run(self, positions: Positions, seed: int, has_gradients: bool = False) -> _Pass:
-        try:
+        with _reporting_failure():
             if len(positions) > self._eager_rows:
                 return self._run_as_script(positions, seed)
             return self._run_eagerly(positions, seed, has_gradients)
-        except torch.OutOfMemoryError:
-            raise
-        except Exception as error:
-            raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
 
     def _run_eagerly(self, positions: Positions, seed: int, has_gradients: bool) -> _Pass:
         all_rows = self._arguments.rows
@@ -265,9 +281,7 @@ class _Passes:
             stack.enter_context(seeded(self._generators, seed))
             changes = stack.enter_context(without_trace(self._module))
             stack.enter_context(self._without_dropout)
-            # The log slows each operation down, and the first pass shows all types.
-            with nullcontext() if self._dtype_log.dtypes else self._dtype_log:
-                outputs = self._forward(lambda t: select(t.detach(), positions))
+            outputs = self._forward(lambda t: select(t.detach(), positions))
             scalars = {n: t for n, t in enumerate(outputs) if torch.is_tensor(t) and not t.dim()}
             losses = {n: t for n, t in scalars.items() if t.requires_grad}
             gradients = {}
@@ -330,6 +344,16 @@ class _Passes:
             entries = p.new_zeros(()).expand(p.numel()) if each is None else each.flatten()
             samples.append(entries[:: p.numel() // GRADIENT_ENTRIES | 1].float().to(loss.device))
         return torch.cat(samples)
+
+
+@contextmanager
+def _reporting_failure() -> Iterator[None]:
+    try:
+        yield
+    except torch.OutOfMemoryError:
+        raise
+    except Exception as error:
+        raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
 
 
 def _copy(tensor: Tensor) -> Tensor:
@@ -476,7 +500,9 @@ class _Comparison(NamedTuple):
                     is_same = not isinstance(whole, int | float | Tensor) or whole is piece
                     is_same = is_same or (not torch.is_tensor(whole) and whole == piece)
                 if not is_same:
-                    raise NotAdditive(f"keeps `{name}`, which depends on the samples")
+                    # An entry of a dictionary is a report to the script, and no state of the model.
+                    error = NotSeparable if name.endswith("]") else NotAdditive
+                    raise error(f"keeps `{name}`, which depends on the samples")
 
     def _is_close(self, found: Tensor, whole: Tensor, again: Tensor, slack: float = 1) -> bool:
         """Returns False only if an error is proven. An overflow proves nothing."""

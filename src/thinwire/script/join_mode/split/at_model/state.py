@@ -15,6 +15,7 @@ from thinwire.script.join_mode.watch.generators import host_states, set_host_sta
 
 Changes = dict[str, Any]
 """The new value of each attribute, buffer and parameter that a pass has changed, by its name."""
+_TABLES_OF_TORCH = frozenset(vars(nn.Module()))
 
 
 @contextmanager
@@ -36,6 +37,11 @@ def unchanged(module: nn.Module, written: Collection[str] | None = None) -> Iter
         name: (value, value.data) for name, value in values.items() if is_plain_tensor(value)
     }
     lists = {name: (value, [*value]) for name, value in values.items() if type(value) is list}
+    dictionaries = {
+        name: (value, {**value})
+        for name, value in values.items()
+        if type(value) is dict and name.rpartition(".")[2] not in _TABLES_OF_TORCH
+    }
     changes: Changes = {}
     log = WriteLog(tensor for tensor, _ in tensors.values())
     log.keep(values.get(name) for name in written or ())
@@ -53,6 +59,13 @@ def unchanged(module: nn.Module, written: Collection[str] | None = None) -> Iter
             if len(items) != len(saved_items):
                 changes[name] = items[-1] if items else None
             items[:] = saved_items
+        for name, (entries, saved) in dictionaries.items():
+            new = {
+                key: each for key, each in entries.items() if saved.get(key, changes) is not each
+            }
+            changes.update({f"{name}[{key!r}]": value for key, value in new.items()})
+            entries.clear()
+            entries.update(saved)
         for prefix, table, saved in tables:
             if BeforeCall.PLACE in table:  # A watcher that has stopped must not return.
                 saved[BeforeCall.PLACE] = table[BeforeCall.PLACE]
