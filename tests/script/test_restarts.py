@@ -35,7 +35,7 @@ def stopped(pair: Pair, epochs: float, number: int) -> None:
     desk.wait(100)
 
 
-@pytest.mark.in_ci("0", "1", "5")
+@pytest.mark.in_ci("5", "11")
 @pytest.mark.parametrize("seed", range(100))
 def test_a_stopped_script_ends_as_on_one_machine(seed, tmp_path) -> None:
     play(Story.of(seed), tmp_path)
@@ -77,3 +77,9 @@ def test_a_host_gets_the_desks_checkpoint_or_is_refused_with_its_name(tmp_path, 
         torch.load(folder / "store/last") for folder in (pair.desk.project, checkpoint.parents[1])
     ]
     torch.testing.assert_close(*saved, rtol=0, atol=0)
+
+
+def test_a_machine_with_a_later_checkpoint_follows_the_desk(tmp_path) -> None:
+    script = script_of(has_checkpoints=True).replace("range(first, 6)", "range(first, 10)")
+    story = Story(script, MOMENTS_PER_EPOCH + 5, signal.SIGKILL, "ahead", loses_files=False)
+    assert play(story, tmp_path), "the machines have not trained together"

@@ -72,7 +72,8 @@ def host_agent() -> int:
     try:
         mirror = Mirror(survey.folder, Contents(*survey.contents))
         with ExitStack() as stack:
-            _take_lock(stack.enter_context(mirror.sibling(".lock").open("a+")))
+            lock_file = stack.enter_context(mirror.sibling(".lock").open("a+"))
+            _take_lock(lock_file)
             scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="thinwire-")))
             (mirror.folder / survey.working_folder).mkdir(parents=True, exist_ok=True)
             os.chdir(mirror.folder / survey.working_folder)
@@ -85,7 +86,8 @@ def host_agent() -> int:
                 return 0
             overlays = outermost(folder.resolve() for folder in covered)
             command = covered_command([str(program), *start.arguments], overlays, scratch)
-            return _run(command, _variables(Environment(*start.environment), scratch), requests)
+            variables = _variables(Environment(*start.environment), scratch)
+            return _run(command, variables, requests, lock_file)
     except (OSError, tarfile.TarError, ConfigError) as error:
         with suppress(OSError):
             write_message(answers, Failure(str(error)))
@@ -93,12 +95,21 @@ def host_agent() -> int:
 
 
 def _take_lock(file: IO[str]) -> None:
-    """Ends an earlier agent of the same copy, which has not noticed that its connection is dead."""
+    """Ends an earlier agent of the same copy, which has not noticed that its connection is dead.
+
+    The file's first line has that agent's ID. Its second line identifies the agent's command, which
+    may have outlived it, and would keep training an earlier run.
+    """
+    file.seek(0)
+    agent, _, command = file.read().partition("\n")
+    with suppress(ValueError, psutil.Error):
+        pid, created_at = command.split()
+        if psutil.Process(int(pid)).create_time() == float(created_at):
+            native.end_apart(int(pid), is_running=True, at_once=True)
     with suppress(NoLocks):
         if not lock(file.fileno()):
-            file.seek(0)
             with suppress(ValueError, psutil.Error):
-                psutil.Process(int(file.read())).terminate()
+                psutil.Process(int(agent)).terminate()
             lock(file.fileno(), wait=True)
     file.truncate(0)
     print(os.getpid(), file=file, flush=True)
@@ -164,11 +175,14 @@ def _variables(environment: Environment, scratch: Path) -> dict[str, str]:
     return without_trackers(variables, scratch)
 
 
-def _run(words: list[str], variables: dict[str, str], requests: IO[bytes]) -> int:
+def _run(
+    words: list[str], variables: dict[str, str], requests: IO[bytes], lock_file: IO[str]
+) -> int:
     """Runs the command, and returns its exit code as a shell would."""
     command = native.start_apart(
         words, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT
     )
+    print(command.pid, psutil.Process(command.pid).create_time(), file=lock_file, flush=True)
     threading.Thread(target=_follow, args=(requests, command), daemon=True).start()
     try:
         code = command.wait()

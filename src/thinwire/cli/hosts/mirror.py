@@ -2,7 +2,7 @@
 
     ~/thinwire-hosts/NAME/          the copy, in which the command runs
     ~/thinwire-hosts/NAME.old/      what the user has removed from the original, or changed there
-    ~/thinwire-hosts/NAME.lock      the ID of the agent that uses the copy
+    ~/thinwire-hosts/NAME.lock      the agent that uses the copy, and its command
 
 What a script has written is mirrored, too. If the user removes `out` in order to train from the
 start, or a cache in order to prepare the data again, the host's script must not find its own. And
