@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from threading import current_thread, main_thread
 from typing import Any
 
 import torch
@@ -64,6 +65,7 @@ class BatchCutter:
         self._knows_places = knows_places
         self._trains = False
         self._has_cut = False
+        self._incomplete_group: tuple[object, ...] | None = None
         # The step in which a loss last awaited its check, and the whole batches that must follow.
         self._step_of_check: int | None = None
         self._whole_batches = 0
@@ -105,9 +107,9 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
         select, plan = self._step_sampler.assign(self._cut, slot)
-        # Both calls count this batch, so neither may be skipped.
-        is_whole_for_check = self._is_whole_for_check()
-        if self._stays_whole(plan) or is_whole_for_check:
+        # The calls count this batch, so none may be skipped.
+        reasons = self._is_whole_for_check(), self._stays_whole(plan), self._lacks_machine(index)
+        if any(reasons):
             is_copy = self._step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
@@ -119,6 +121,16 @@ class BatchCutter:
                 self._splitter.cutting_sweeps.add(self)
         self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
         return select, positions
+
+    def _lacks_machine(self, index: int) -> bool:
+        """Returns whether a machine has left since the last epoch, and still has a share.
+
+        Its samples would be lost. That is usual for a script that has joined late and stops early.
+        """
+        other_parts = self._splitter.other_parts
+        if index == 0 and current_thread() is main_thread() and other_parts.has_lost_machine():
+            self._incomplete_group = other_parts.group
+        return self._incomplete_group == other_parts.group
 
     def _is_whole_for_check(self) -> bool:
         """Returns whether the next batch belongs to a step that is whole for a loss's check."""

@@ -36,6 +36,7 @@ class OtherParts:
         self.losses: WayOfLosses = "none"
         self._swap: SwapNotes = lambda topic, numbers: []
         self._swap_bytes: SwapBytes | None = None
+        self._call_roll: Callable[[], bool] | None = None
 
     @property
     def shares_losses(self) -> bool:
@@ -48,6 +49,7 @@ class OtherParts:
         swap: SwapNotes,
         losses: WayOfLosses = "in frames",
         swap_bytes: SwapBytes | None = None,
+        call_roll: Callable[[], bool] | None = None,
     ) -> None:
         """Sets the machines of the next step, and the functions that exchange notes with them."""
         self.group = group
@@ -55,6 +57,11 @@ class OtherParts:
         self.losses = losses
         self._swap = swap
         self._swap_bytes = swap_bytes
+        self._call_roll = call_roll
+
+    def has_lost_machine(self) -> bool:
+        """Waits until each machine has come here, too, or has left. Returns whether one has."""
+        return bool(self.group) and self._call_roll is not None and not self._call_roll()
 
     def swap(self, note: bytes) -> Mapping[int, Bytes]:
         """Sends a note of any content. Returns that of each machine which has sent one."""
@@ -66,6 +73,7 @@ class OtherParts:
         self.is_open = False
         self.losses = "none"
         self._swap_bytes = None
+        self._call_roll = None
 
     def rows(self, topic: str, numbers: Sequence[float], fraction: float) -> list[list[float]]:
         """Returns a row of numbers for each part of the step; [] if they cannot be obtained.

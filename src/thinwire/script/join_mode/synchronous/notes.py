@@ -26,7 +26,17 @@ class GroupNotes:
         group = self._stepper.manager.member.group
         members = (group.view.group, group.view.token, *group.members) if group else ()
         swap_bytes = self._swap_bytes if group else None
-        self._other_parts.follow(members, self._swap_numbers, swap_bytes=swap_bytes)
+        self._other_parts.follow(
+            members, self._swap_numbers, swap_bytes=swap_bytes, call_roll=self._call_roll
+        )
+
+    def _call_roll(self) -> bool:
+        """Returns whether all members are still in the group, once each has answered or left."""
+        member = self._stepper.manager.member
+        before = {*member.group.members} if member.group else set()
+        self._swap_bytes(bytes(4))
+        group = member.group
+        return group is not None and before <= {*group.members} - group.mailbox.leaving.keys()
 
     def _swap_numbers(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         if (group := self._stepper.manager.group) is None:
