@@ -35,7 +35,7 @@ def stopped(pair: Pair, epochs: float, number: int) -> None:
     desk.wait(100)
 
 
-@pytest.mark.in_ci("5", "11")
+@pytest.mark.in_ci("11", "73")
 @pytest.mark.parametrize("seed", range(100))
 def test_a_stopped_script_ends_as_on_one_machine(seed, tmp_path) -> None:
     play(Story.of(seed), tmp_path)

@@ -353,11 +353,14 @@ def _dispatch(request: RunRequest) -> NoReturn:
 def _list_workspace(request: RunRequest) -> NoReturn:
     """Prints what the hosts would get, and exits without contacting them."""
     from thinwire.cli.hosts.workspace import Workspace
+    from thinwire.cli.job.outputs import earlier_outputs
+    from thinwire.cli.modes.job import requested_job
 
     hosts = request.hosts
     if not hosts.names:
         raise ConfigError("--dry-run lists what the machines of --hosts would get; add that option")
     if request.script.preset:
         check_settings(request.script)
-    typer.echo("\n".join(Workspace(request.command, hosts.included, hosts.variables).lines()))
+    included = [*hosts.included, *(earlier_outputs() if requested_job(request) else ())]
+    typer.echo("\n".join(Workspace(request.command, included, hosts.variables).lines()))
     raise typer.Exit

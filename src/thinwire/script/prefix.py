@@ -9,6 +9,7 @@ or begins to train, so a launcher or a data loader's worker process never pays f
 from __future__ import annotations
 
 import sys
+from functools import cache
 from typing import Any
 
 from thinwire.base.command import (
@@ -16,6 +17,7 @@ from thinwire.base.command import (
     command_options,
     job_of_hosts,
     shape_of_job,
+    started_machines,
     starting_loader_worker,
 )
 from thinwire.script.ddp_mode import takeover
@@ -31,6 +33,7 @@ def in_torch(module: Any) -> None:
         from thinwire.script.ddp_mode.inputs import InputCheck
 
         InputCheck()
+        _arrivals()
     if job_of_hosts() == "hook":  # The script keeps DDP, and compresses its gradients itself.
         return
     ON_ROUNDS.append(_rounds_begin)
@@ -132,9 +135,20 @@ def in_accelerate(module: Any) -> None:
         accelerate.install(module)
 
 
+@cache
+def _arrivals() -> Any:
+    from thinwire.script.ddp_mode.arrivals import Arrivals
+
+    machines = started_machines()
+    assert machines is not None
+    return Arrivals(machines)
+
+
 def _make_wrapper(ddp: Any, *args: Any, **kwargs: Any) -> None:
     from thinwire.script import wrapper
 
+    if job_of_hosts():
+        _arrivals().arrive("its DDP wrapper")
     wrapper.patch_torch_ddp()
     wrapper.DistributedDataParallel.__init__(ddp, *args, **kwargs)
 

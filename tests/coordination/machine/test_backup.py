@@ -35,9 +35,11 @@ def test_only_lost_content_stays(tmp_path) -> None:
     assert Backup.unfinished(0) == []
 
 
-def test_a_backup_without_losses_leaves_nothing_even_after_a_power_cut() -> None:
+def test_a_backup_without_losses_leaves_nothing_even_after_a_power_cut(monkeypatch) -> None:
     Path("log").write_text("true")
     Backup.create(1, [])
+    assert Backup.unfinished(1) == []  # Its process still runs.
+    monkeypatch.setattr(backups.psutil, "pid_exists", lambda _: False)
     assert Backup.unfinished(0) == []
     assert [backup.finish() for backup in Backup.unfinished(1)] == [[]]
     assert os.listdir() == ["log"]

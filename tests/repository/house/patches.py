@@ -212,6 +212,11 @@ PATCHES = {
             "sync.common.held_output:_patch sync.common.held_output:_mark_printed_lines",
         ),
         Patch(
+            "in a job of `--hosts`: `distributed_c10d.rendezvous`",
+            "names a host that is late",
+            "script.ddp_mode.arrivals:__init__",
+        ),
+        Patch(
             "in a job of `--hosts`: `num_nodes`, `devices` and the automatic strategy of "
             "Lightning's `Trainer`",
             "use all ranks of the job",

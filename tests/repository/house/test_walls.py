@@ -31,7 +31,7 @@ LIVE = (
     "base.platforms.linux",
     "base.platforms.posix", "base.platforms.posix_tree", "base.platforms.windows",
     "base.platforms.windows_tree", "base.system", "coordination.machine.backup",
-    "coordination.machine.inputs", "script.ddp_mode.inputs",
+    "coordination.machine.inputs", "script.ddp_mode.arrivals", "script.ddp_mode.inputs",
     "elastic.address", "elastic.quorum", "hub",
     "hub.endpoint", "hub.executor", "hub.group", "hub.server", "hub.service", "kernels.meanwhile",
     "local_steps.process_group.group", "local_steps.runtime.clock", "local_steps.runtime.pacer",

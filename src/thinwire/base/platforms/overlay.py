@@ -42,21 +42,22 @@ def can_cover(folder: Path, scratch: Path) -> bool:
     mounts = (Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True))
     if any(folder in path.parents for path in (scratch.resolve(), *mounts)):
         return False
-    if os.geteuid() != 0 and not _is_own(folder):
+    if os.geteuid() != 0 and not _has_owner(folder, os.geteuid(), os.getegid()):
         return False
     trial = covered_command([], [folder], scratch)
     return subprocess.run(trial, capture_output=True, check=False).returncode == 0
 
 
-if sys.platform == "linux":
+def _has_owner(folder: Path, user: int, group: int) -> bool:
+    """Returns whether a folder and its entries have these IDs, as a user namespace needs."""
+    try:
+        stats = [path.lstat() for path in (folder, *folder.iterdir())]
+    except OSError:
+        return False
+    return all((each.st_uid, each.st_gid) == (user, group) for each in stats)
 
-    def _is_own(folder: Path) -> bool:
-        """Returns whether a folder and its entries have this user's IDs, as a namespace needs."""
-        try:
-            stats = [path.lstat() for path in (folder, *folder.iterdir())]
-        except OSError:
-            return False
-        return all((each.st_uid, each.st_gid) == (os.geteuid(), os.getegid()) for each in stats)
+
+if sys.platform == "linux":
 
     def _check(result: int, action: str) -> None:
         if result:

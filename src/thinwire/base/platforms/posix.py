@@ -136,8 +136,8 @@ def start_apart(
 
 
 def start_beside(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
-    """Starts a process that can prompt on the terminal, but outlives Ctrl-C and its closing."""
-    with signals_blocked([signal.SIGINT, signal.SIGHUP]):
+    """Starts a process that Ctrl-C does not end, but that can still prompt on the terminal."""
+    with signals_blocked([signal.SIGINT]):
         return subprocess.Popen(command, **options)
 
 

@@ -23,7 +23,7 @@ from typing import IO, Any
 import psutil
 
 from thinwire.base.files import NoLocks, lock
-from thinwire.base.platforms import native
+from thinwire.base.platforms import native, signals_named
 from thinwire.base.platforms.overlay import can_cover, covered_command
 from thinwire.cli.hosts.checks import count_gpus, failures_to_reach
 from thinwire.cli.hosts.messages import (
@@ -183,6 +183,9 @@ def _run(
         words, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT
     )
     print(command.pid, psutil.Process(command.pid).create_time(), file=lock_file, flush=True)
+    # After a hangup the connection ends, and this process must still be there to end the command.
+    for number in signals_named("SIGHUP"):
+        signal.signal(number, signal.SIG_IGN)
     threading.Thread(target=_follow, args=(requests, command), daemon=True).start()
     try:
         code = command.wait()

@@ -21,8 +21,6 @@ from thinwire.coordination.machine.inputs import has_output_name
 
 LOGS = "thinwire-logs"
 """The folder with each host's output."""
-FIRST_USE = Path(LOGS, ".gitignore")
-"""The time of this file is that of the first command with `--hosts` in the working folder."""
 _SECRET_NAME = re.compile(
     r"\.env(?!.*\.(example|sample|template|dist)$)([._-].*)?|.*\.env|\.envrc"
     r"|\.(netrc|pypirc|npmrc|git-credentials|ssh|aws|kaggle|gnupg)|kaggle\.json"
@@ -147,9 +145,8 @@ class Listing:
 
 def create_logs_folder() -> None:
     """Creates the folder `LOGS`, which git ignores."""
-    if not FIRST_USE.exists():
-        FIRST_USE.parent.mkdir(exist_ok=True)
-        FIRST_USE.write_text("*\n")
+    Path(LOGS).mkdir(exist_ok=True)
+    Path(LOGS, ".gitignore").write_text("*\n")
 
 
 def _paths_by_git_name(paths: Iterable[Path], folder: Path) -> dict[str, Path]:

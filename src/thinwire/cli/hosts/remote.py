@@ -41,6 +41,7 @@ from thinwire.cli.hosts.mirror import digest_of
 from thinwire.cli.hosts.paths import NamedPath, is_of_system, nearest_folder
 from thinwire.cli.hosts.ssh import NOT_FOUND, HostName, remote_command, ssh_command
 from thinwire.cli.hosts.workspace import Workspace
+from thinwire.coordination.machine.file_kinds import is_checkpoint
 from thinwire.coordination.machine.inputs import is_cache
 from thinwire.errors import ConfigError
 from thinwire.version import __version__
@@ -52,7 +53,8 @@ LOGIN_TIMEOUT = 20.0
 MAX_LINE = 1 << 16
 MAX_SHOWN = 50
 """At most this many different errors and warnings of one host are shown."""
-_ERROR = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)")
+REFUSAL = "thinwire: this machine is refused"
+_ERROR = re.compile(rf"(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)|{REFUSAL}")
 _PROBLEM = re.compile(
     rf"thinwire: .* \[[a-z-]+\]$|{_ERROR.pattern}|.*\d: \w*Warning: "
     r"|.{0,40}\b(ERROR|WARNING|CRITICAL)\b"
@@ -60,7 +62,6 @@ _PROBLEM = re.compile(
 """Matches the lines that are shown here: thinwire's warnings, exceptions, and logged problems."""
 _OF_WHOLE_RUN = ("[inexact-split]", "[machine-away]", "[slow-rounds]", "[whole-steps]")
 """The warnings that this machine logs, too."""
-REFUSAL = "thinwire: this machine is refused"
 _MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'")
 
 
@@ -147,15 +148,26 @@ class RemoteHost:
         }
 
     def _find_shared_outputs(self) -> dict[str, Stamp]:
-        """Returns the unsent files that both machines have, such as checkpoints that git ignores.
+        """Returns the unsent checkpoints that both machines have, and the files beside them.
 
-        The host gets this machine's versions, so that both scripts resume at the same step.
+        The host gets this machine's versions, so that both scripts resume at the same step. The
+        working folder's own files may be private, so only its checkpoints count.
         """
+        workspace = self._workspace
+        names = (name for name in self.inventory.unlisted_paths if ".." not in name.split("/"))
+        paths = {name: workspace.layout.path_of(name) for name in names}
+        candidates = {
+            name: path
+            for name, path in paths.items()
+            if not (workspace.listing.folders.isdisjoint(path.parents) or is_cache(path))
+        }
+        checkpoints = set(filter(is_checkpoint, candidates.values()))
+        folders = {path.parent for path in checkpoints} - {Path.cwd()}
         stamps: dict[str, Stamp] = {}
-        for name in self.inventory.unlisted_paths:
-            path = self._workspace.layout.path_of(name)
+        for name, path in candidates.items():
+            is_output = path in checkpoints or path.parent in folders
             with suppress(OSError):
-                if path.is_file() and not (is_cache(path) or is_secret_file(path)):
+                if is_output and path.is_file() and not is_secret_file(path):
                     status = path.stat()
                     stamps[name] = (status.st_size, status.st_mtime_ns)
         return stamps
@@ -255,8 +267,8 @@ class RemoteHost:
     def _outdated_paths(self) -> list[str]:
         """Returns the host's unsent paths that this machine lacks, or has in another version.
 
-        Each machine keeps its own cache, unless this machine's is newer than the last command with
-        that host, whose end its log records.
+        Each machine keeps its own version of any other file, such as a cache, unless this machine's
+        is newer than the last command with that host, whose end its log records.
         """
         last_end = self.log_file.stat().st_mtime if self.log_file.exists() else 0.0
         outdated = []
@@ -350,7 +362,7 @@ class RemoteHost:
             # A progress bar ends with a carriage return.
             text = with_own_names(line.decode(errors="replace").rstrip().rpartition("\r")[2])
             last_line = text or last_line
-            if _ERROR.match(text) or text.startswith(REFUSAL):
+            if _ERROR.match(text):
                 self.first_error = self.first_error or text
             if _PROBLEM.match(text) and not text.endswith(_OF_WHOLE_RUN):
                 self._show_problem(text)

@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from thinwire.base.command import JobKind, StartedMachines
@@ -26,7 +27,7 @@ from thinwire.cli.hosts.ssh import HOST_RANKS, HostOptions
 from thinwire.cli.hosts.workspace import Workspace
 from thinwire.cli.invitation import VARIABLE, Invitation
 from thinwire.cli.job.connections import Network, examine
-from thinwire.cli.job.outputs import earlier_outputs
+from thinwire.cli.job.outputs import earlier_outputs, new_job_file
 from thinwire.cli.job.ranks import Node, new_child, run_ranks
 from thinwire.cli.job.record import ROUNDS_LOG, JobRecord
 from thinwire.cli.job.script import RankCommand, rank_command
@@ -164,9 +165,13 @@ def _new_record(job: Job, names: list[str]) -> JobRecord:
 
 
 class _HostWatch:
-    """Ends this machine's ranks once a host has failed, since they could wait for it forever."""
+    """Ends this machine's ranks once a host has failed, since they could wait for it forever.
+
+    It also keeps the job's file current; see outputs.py.
+    """
 
     def __init__(self, hosts: Hosts, child: Child) -> None:
+        self._job_file = new_job_file()
         self._hosts = hosts
         self._child = child
         self._failure = ""
@@ -178,6 +183,7 @@ class _HostWatch:
         while not self._failure:
             if self._has_ended.wait(POLL_INTERVAL) or self._hosts.is_stopping:
                 return
+            self._renew_job_file()
             self._failure = _failure_of_host(self._hosts)
         # The other hosts' errors only follow from this one.
         self._hosts.interrupt()
@@ -185,10 +191,15 @@ class _HostWatch:
         if not self._has_ended.wait(KILL_TIMEOUT):
             self._child.kill()
 
+    def _renew_job_file(self) -> None:
+        with suppress(OSError):
+            self._job_file.touch()
+
     def end(self, has_failed: bool) -> str:
         """Returns the failure of the host that has ended the job; "" if no host has."""
         self._has_ended.set()
         self._thread.join()
+        self._renew_job_file()
         if self._failure or not has_failed or self._hosts.is_stopping:
             return self._failure
         # This machine's ranks may notice that a host is gone before `ssh` does.

@@ -17,7 +17,7 @@ from thinwire.base.log import LOG
 from thinwire.base.text import one_line
 from thinwire.cli.old_runs import shortest
 from thinwire.coordination.machine.backup import Backup
-from thinwire.coordination.machine.channel import BACKUP, PASSED, FolderChannel
+from thinwire.coordination.machine.channel import BACKUP, FIRST_STEP, PASSED, FolderChannel
 from thinwire.coordination.machine.fast_forward import hidden_path, read_listing
 from thinwire.coordination.machine.inputs import stamp_of
 
@@ -31,22 +31,25 @@ def back_up_files(channel: FolderChannel, machine: int, command: Sequence[str]) 
     channel.mark(BACKUP, str(Backup.create(machine, command).folder))
 
 
-def clean_up_files(channel: FolderChannel) -> str:
+def clean_up_files(channel: FolderChannel, has_failed: bool = False) -> str:
     """Cleans up after a command. Returns the last line for the user if it has fast-forwarded."""
     remove_fast_forward_files(channel.folder)
     backup = Backup(Path(channel.text_of(BACKUP))) if channel.has(BACKUP) else None
-    if not channel.has(PASSED):
+    if channel.has(PASSED):
+        text = (
+            f"this script has passed through {channel.text_of(PASSED)} without training, so its "
+            "own scores and counters of those steps are not the run's"
+        )
+    elif has_failed and not channel.has(FIRST_STEP):  # Its next start may still fast-forward.
+        text = "this script has ended before its first step"
+    else:
         if backup is not None:
             backup.discard()
         return ""
-    text = (
-        f"this script has passed through {channel.text_of(PASSED)} without training, so its own "
-        "scores and counters of those steps are not the run's"
-    )
     if backup is not None and (changed := backup.finish()):
-        text += f". What it had written before to {_named(changed)} is kept in "
-        text += one_line(shortest(backup.folder))
-    return text
+        folder = one_line(shortest(backup.folder))
+        return f"{text}. What it had written before to {_named(changed)} is kept in {folder}"
+    return text if channel.has(PASSED) else ""
 
 
 def remove_fast_forward_files(channel_folder: Path) -> None:

@@ -426,11 +426,13 @@ class _RealCommand:
         traffic.on_count = self.channel.publish_traffic
         reminder = threading.Timer(ALONE_TIMEOUT, self._host.mention_firewall, [self.channel])
         reminder.start()
+        code = 1
         try:
-            return self._child.run(self._host.words, environment)
+            code = self._child.run(self._host.words, environment)
+            return code
         finally:
             reminder.cancel()
-            self.last_line = clean_up_files(self.channel)
+            self.last_line = clean_up_files(self.channel, has_failed=code != 0)
             traffic.on_count = None
 
     def signal(self, number: int) -> None:

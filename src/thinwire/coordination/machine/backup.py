@@ -5,7 +5,7 @@ that it remembers of those steps is false. So it may later replace its best mode
 and it has emptied its log before its first step. No patch sees every way to write a file, so the
 newest files are copied beforehand. In the end, only the copies of changed files stay:
 
-    thinwire-kept/2027-01-10-153000-machine-0/out/best.pt.earlier
+    thinwire-kept/2027-01-10-153000-machine-0-4711/out/best.pt.earlier
 
 The suffix hides a copy from a script that searches for its latest checkpoint.
 """
@@ -21,6 +21,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+
+import psutil
 
 from thinwire.coordination.machine.file_kinds import is_checkpoint, is_environment
 
@@ -53,7 +55,7 @@ class Backup:
             command: the words of the command.
             since: the time before which no file counts.
         """
-        name = f"{time.strftime('%Y-%m-%d-%H%M%S')}-machine-{machine}"
+        name = f"{time.strftime('%Y-%m-%d-%H%M%S')}-machine-{machine}-{os.getpid()}"
         backup = Backup(Path.cwd() / KEPT / name)
         named = (word.rpartition("=")[2] for word in command)
         folders = [Path.cwd(), *(Path(os.path.abspath(n)) for n in named if os.path.isdir(n))]
@@ -66,8 +68,9 @@ class Backup:
     @staticmethod
     def unfinished(machine: int) -> list[Backup]:
         """Returns the backups that a machine has left in the working folder, as at a power cut."""
-        indices = Path.cwd().glob(f"{KEPT}/*-machine-{machine}/{INDEX}")
-        return [Backup(index.parent) for index in indices]
+        indices = Path.cwd().glob(f"{KEPT}/*-machine-{machine}-*/{INDEX}")
+        owners = {index.parent: index.parent.name.rpartition("-")[2] for index in indices}
+        return [Backup(folder) for folder, pid in owners.items() if not psutil.pid_exists(int(pid))]
 
     def _add(self, sizes: dict[Path, int]) -> None:
         copied: list[Path] = []

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import psutil
 
-from thinwire.base.command import started_machines
+from thinwire.base.command import job_of_hosts, started_machines
 from thinwire.base.text import one_line
 from thinwire.coordination.machine.channel import INPUTS, Channel
 from thinwire.coordination.machine.file_kinds import is_checkpoint
@@ -143,19 +143,21 @@ def read_files() -> list[Path]:
 def needed_files() -> list[str]:
     """Returns the files that this process has read, and that a machine of `--hosts` must have, too.
 
-    Those are the files of the working folder, by their relative paths, and checkpoints anywhere. A
-    cache, or a file that the command has written itself, may have another name on each machine.
+    Those are the files of the working folder, by their relative paths, and in join mode all
+    checkpoints. A cache, or a file that the command has written, may have another name on each
+    machine.
     """
     machines = started_machines()
     needed = []
     for path in _read_paths():
         with suppress(OSError):
             is_older = machines is not None and path.stat().st_mtime < machines.started_at
-            if not (is_older and path.is_file()) or is_cache(path):
+            is_metadata = any(part.endswith((".egg-info", ".dist-info")) for part in path.parts)
+            if not (is_older and path.is_file()) or is_cache(path) or is_metadata:
                 continue
             if path.is_relative_to(Path.cwd()):
                 needed.append(path.relative_to(Path.cwd()).as_posix())
-            elif is_checkpoint(path):
+            elif job_of_hosts() is None and is_checkpoint(path):
                 needed.append(str(path))
     return needed[:MAX_NEEDED]
 
@@ -165,10 +167,11 @@ def why_lacking(needed: Sequence[str]) -> str:
     read_names = {path.name for path in _read_paths()}
     for name in needed:
         # A path outside the working folder may be another one here.
-        is_elsewhere = PureWindowsPath(name).anchor and PureWindowsPath(name).name in read_names
-        if not (is_elsewhere or os.path.exists(name)):
+        is_outside = bool(PureWindowsPath(name).anchor)
+        if not (os.path.exists(name) or (is_outside and PureWindowsPath(name).name in read_names)):
             shown = one_line(name)
-            return f"it lacks {shown}, which the script reads on machine 0. Add --send {shown}"
+            fix = "Copy it to that host" if is_outside else f"Add --send {shown}"
+            return f"it lacks {shown}, which the script reads on machine 0. {fix}"
     return ""
 
 

@@ -47,6 +47,7 @@ class CatchUpWatch:
         self._channel = channel
         self._machine = machine
         self._first_held_step = 0
+        self._has_trained = False
         self._listing = FastForwardListing(channel)
         self._is_loading = is_loading
         self._output: HeldOutput | None = None
@@ -77,13 +78,16 @@ class CatchUpWatch:
         machines = started_machines()
         if machines is not None and machines.own:
             return
-        if not self._channel.has(BACKUP):  # The script has trained, and has then fallen behind.
-            backup = Backup.create(self._machine, sys.argv, since=psutil.Process().create_time())
+        if not self._channel.has(BACKUP):
+            # A script that has trained, and has then fallen behind, knows only its own files.
+            since = psutil.Process().create_time() if self._has_trained else 0.0
+            backup = Backup.create(self._machine, sys.argv, since)
             self._channel.mark(BACKUP, str(backup.folder))
         Backup(Path(self._channel.text_of(BACKUP))).copy_linked_files()
 
     def script_trains(self) -> None:
         """Frees the launcher's backup, once the script trains without having fast-forwarded."""
+        self._has_trained = True
         if self._channel.has(BACKUP) and not self._channel.has(PASSED):
             Backup(Path(self._channel.text_of(BACKUP))).discard()
             self._channel.unmark(BACKUP)

@@ -258,7 +258,8 @@ def _compare(
     recipe: TrainingRecipe, identity: MachineId, machine: int, other: TrainingRecipe
 ) -> None:
     """Raises a ConfigError if another machine's recipe differs; ignores a damaged one."""
-    if machine == 0 and (reason := why_lacking(other.inputs.needed)):
+    # A host that returns may have removed an old checkpoint, as the first machine has.
+    if machine == 0 and identity.follows and (reason := why_lacking(other.inputs.needed)):
         raise ConfigError(f"this machine is refused, since {reason}")
     arguments = ""
     difference = ""
