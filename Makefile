@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm scoreboard table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda cuda-of-ci durations gpu wine dist lint warm scoreboard table clean
 
 demo: .venv/demo ## a plain script alone, and on two machines with thinwire, DDP and both papers; LINK=1gbit for another link than 100 Mbit/s
 	@$(BIN)/thinwire demo-lan $(if $(filter command line,$(origin LINK)),--link $(LINK))
@@ -23,10 +23,13 @@ IN_TWO := -n 2 --dist worksteal
 
 test: .venv/ready ## lint, types, every law, golden frame and kind of fault, what releases wrote
 	$(MAKE) -j 2 lint warm
-	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)"
+	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)" --junitxml build/quick.xml
 
 test-all: test ## then the long ones: whole enumerations, training, chaos, load, processes that talk over loopback
-	$(BIN)/python -m pytest -n 2 --dist loadgroup -m "(slow or network) and not exhaustive"
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m "(slow or network) and not exhaustive" --junitxml build/long.xml
+
+durations: test-all ## store the seconds of the slowest tests
+	$(BIN)/python -m tests.helpers.durations build/quick.xml build/long.xml > tests/durations.txt
 
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)"
@@ -53,6 +56,10 @@ newest: .venv-newest/ready ## each extra alone from the wheel, then the quick te
 cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the GPUs: tests/integration/cuda/README.md
 	.venv-cuda/bin/thinwire doctor --warm
 	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/integration/cuda $(TESTS)
+
+cuda-of-ci: ## the part of `make cuda` that CI runs; commit the record, and CI skips it until its files change
+	$(MAKE) cuda TESTS="-m 'not exhaustive'"
+	$(PYTHON) tests/integration/cuda/passed.py store
 
 # The doctor needs no more than thinwire itself, and writes thinwire-gpu.json and thinwire-gpu.md.
 # The scripts run even if it fails. pytest names those that need more GPUs than there are.

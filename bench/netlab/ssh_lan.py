@@ -22,7 +22,7 @@ StrictModes no
 PasswordAuthentication no
 KbdInteractiveAuthentication no
 PermitUserRC no
-SetEnv HOME={folder}/{name} OMP_NUM_THREADS=1
+SetEnv HOME={folder}/{name} OMP_NUM_THREADS=1 PATH={folder}/bin:/usr/bin:/bin
 """
 CLIENT = """
 Host pc2 stranger unknown
@@ -82,6 +82,10 @@ class Lan(ExitStack):
         for name in HOSTS:
             (self.folder / name).mkdir()
             self.switch_on(name)
+
+    def install(self, name: str, program: str) -> None:
+        """Puts a program on the PATH of all machines."""
+        (self.folder / "bin" / name).symlink_to(program)
 
     def _lay_cables(self) -> None:
         for name, space in self.spaces.items():

@@ -11,6 +11,7 @@ import torch
 
 from bench.netlab.ssh_lan import HOSTS, SSHD, Lan, ended
 from tests.cli.test_run_join import line_with
+from tests.helpers import forked
 from tests.helpers.waiting import until
 from tests.integration.netlab.netlab_hosts import CAN_MAKE_NAMESPACES
 
@@ -55,6 +56,7 @@ ODD_WORDS = ["two words", "it's", '"quoted"', "$HOME", "`id`", "a\nb", "", "--li
 def lan(tmp_path):
     with Lan(tmp_path) as lan:
         lan.set_up()
+        lan.install("forked-python", forked.python())
         (lan.project / "train.py").write_text(TRAIN.replace("HELD", repr(str(tmp_path / "held"))))
         (lan.project / "settings.py").write_text("RATE = 0.01\nSTEPS = 200\n")
         yield lan
@@ -64,7 +66,7 @@ def assert_model_of_one_machine(lan, hosts=HOSTS) -> None:
     folders = [lan.project, *map(lan.copy_on, hosts)]
     first, *others = (torch.load(folder / "model.pt") for folder in folders)
     assert all(first.equal(other) for other in others)
-    ended(lan.start("python", "train.py"))
+    ended(lan.start("forked-python", "train.py"))
     torch.testing.assert_close(first, torch.load(lan.project / "model.pt"), rtol=0, atol=1e-3)
 
 
@@ -101,7 +103,7 @@ def test_one_terminal_starts_interrupts_and_restarts_an_edited_job(lan) -> None:
 def test_a_host_behind_a_tunnel_comes_back_after_a_reboot(lan) -> None:
     (lan.folder / "held").touch()
     options = ("pc2", "--restart", "--listen", "127.0.0.1:7077")
-    started = lan.start(*RUN, *options, "python", "train.py")
+    started = lan.start(*RUN, *options, "forked-python", "train.py")
     line_with("with 12", started.stdout)
     lan.switch_off("pc2")
     line_with("[pc2] the connection is lost", started.stdout)
@@ -137,12 +139,12 @@ def test_the_command_stops_if_no_host_takes_a_step_and_says_little_once_they_do(
         "import os\nassert os.path.exists('labels.csv'), 'no labels'\nRATE = 0.01\nSTEPS = 20\n"
     )
     (lan.project / "settings.py").write_text(settings)
-    command = (*RUN, "pc2,pc3", "python", "train.py")
+    command = (*RUN, "pc2,pc3", "forked-python", "train.py")
     output = ended(lan.start(*command), 2)
     assert "step 1" not in output
     assert output.endswith("pc2: AssertionError: no labels. The hosts may need --send labels.csv\n")
     output = ended(lan.start(*command[:-2], "--send", "labels.csv", *command[-2:]))
-    said = [line for line in output.splitlines() if not line.startswith("step ")]
+    said = [line for line in output.splitlines() if "thinwire: " in line or "[pc" in line]
     assert len(said) <= 5, output
     assert not re.search(r"fail|machine \d", output), output
     assert_model_of_one_machine(lan)
@@ -171,7 +173,7 @@ def test_a_host_with_other_data_is_refused_by_the_files_name(lan) -> None:
     with (lan.project / "settings.py").open("a") as file:
         file.write("import pathlib, torch\ntorch.load(pathlib.Path.home() / 'labels.pt')\n")
     (lan.folder / "held").touch()
-    output = ended(lan.start(*RUN, "pc2", "python", "train.py"), 2)
+    output = ended(lan.start(*RUN, "pc2", "forked-python", "train.py"), 2)
     assert f"labels.pt has other content. Update {lan.folder}/pc2/labels.pt on that host" in output
 
 

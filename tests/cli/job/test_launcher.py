@@ -8,6 +8,7 @@ import torch
 
 from bench.netlab.ssh_lan import HOSTS, SSHD, Lan, ended, ip
 from tests.cli.test_run_join import line_with
+from tests.helpers import forked
 from tests.helpers.waiting import until
 from tests.integration.netlab.netlab_hosts import CAN_MAKE_NAMESPACES
 
@@ -98,6 +99,7 @@ torch.save(model.weight.detach(), "model.pt")
 def lan(tmp_path):
     with Lan(tmp_path) as lan:
         lan.set_up()
+        lan.install("forked-python", forked.python())
         (lan.project / "train.py").write_text(DDP.replace("HELD", repr(str(tmp_path / "held"))))
         (lan.project / ".gitignore").write_text("out/\n")
         yield lan
@@ -113,7 +115,7 @@ def trained_models(lan) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("preset", PAPERS)
 def test_a_method_of_the_papers_trains_on_three_machines(lan, preset) -> None:
-    output = ended(lan.start(*RUN, "--preset", preset, "python", "train.py"))
+    output = ended(lan.start(*RUN, "--preset", preset, "forked-python", "train.py"))
     assert "step 160 of 3 ranks" in output
     assert "has a key: True" in output
     assert "[pc" not in output
@@ -128,7 +130,8 @@ def test_a_method_of_the_papers_trains_on_three_machines(lan, preset) -> None:
 def test_a_trainers_script_needs_no_change(lan, library) -> None:
     pytest.importorskip(library)
     (lan.project / "train.py").write_text(MODEL.replace("TRAINING", TRAINERS[library]))
-    ended(lan.start(*RUN, "--preset", "qprsgd_ring", "python", "train.py"))
+    lan.install("trainer-python", forked.python(*forked.TRAINERS))
+    ended(lan.start(*RUN, "--preset", "qprsgd_ring", "trainer-python", "train.py"))
     first, *others = trained_models(lan)
     assert all(map(first.equal, others))
 
@@ -182,10 +185,15 @@ def test_a_host_that_dies_ends_the_command_with_its_name(lan) -> None:
     until(lambda: lan.commands() == [])
 
 
-def test_a_host_without_the_desks_checkpoint_is_refused_with_its_name(lan) -> None:
+def test_a_slow_host_is_named_and_so_is_the_checkpoint_that_it_lacks(lan) -> None:
     (lan.project / "out").mkdir()
     torch.save((150, torch.nn.Linear(8, 1).state_dict()), lan.project / "out" / "last.pt")
-    output = ended(lan.start(*RUN[:-1], "pc2", "--preset", "qprsgd_ring", "python", "train.py"), 2)
+    script = lan.project / "train.py"
+    is_slow = "time.sleep(15 * int(os.environ['RANK']))\ndist.init_"
+    script.write_text(script.read_text().replace("dist.init_", is_slow))
+    command = (*RUN[:-1], "pc2", "--preset", "qprsgd_ring", "forked-python", "train.py")
+    output = ended(lan.start(*command), 2)
+    assert "waiting for the script on pc2 to reach init_process_group" in output
     assert "lacks out/last.pt" in output.splitlines()[-1]
 
 

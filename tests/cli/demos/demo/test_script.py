@@ -24,6 +24,7 @@ def test_make_demo_runs_the_command() -> None:
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     script.demo_lan(epochs=2, link="1gbit")

@@ -404,3 +404,11 @@ Result ncclCommUserRank(Communicator *communicator, int *rank) {
   *rank = communicator->rank;
   return SUCCESS;
 }
+
+/* Torch registers the memory of a CUDA graph's pool. That only speeds real transfers up. */
+Result ncclCommRegister(Communicator *communicator, void *buffer, size_t size, void **handle) {
+  *handle = buffer;
+  return SUCCESS;
+}
+
+Result ncclCommDeregister(Communicator *communicator, void *handle) { return SUCCESS; }
