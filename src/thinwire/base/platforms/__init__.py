@@ -4,6 +4,7 @@
     posix_tree.py, windows_tree.py   a command with all its processes; tree.py has this system's
     keeper.py                        the process that stands between posix_tree.py and the command
     linux.py                         Linux-only features; elsewhere these functions find nothing
+    overlay.py, landlock.py          Linux: a command whose writes stay private, or are confined
 
 The two modules of a pair have the same public names. posix.py and posix_tree.py say what each must
 do, and the modules for Windows say only how they differ.

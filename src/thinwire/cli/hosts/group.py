@@ -200,7 +200,7 @@ def _forwarding(tunnel: Address, listen: Address) -> str:
 
 def _transfer_in_words(remotes: Sequence[RemoteHost], workspace: Workspace) -> str:
     """Describes the files that any host lacks, and names the secrets that stay behind."""
-    paths = {p: r.size_of(name) for r in remotes for name, p in r.lacking_files.items()}
+    paths = {p: r.file_size(name) for r in remotes for name, p in r.lacking_files.items()}
     sizes = Counter[str]()
     for path, size in paths.items():
         top, slash, _ = os.path.relpath(path).removeprefix(f"..{os.sep}").partition(os.sep)

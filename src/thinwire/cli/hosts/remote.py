@@ -237,9 +237,9 @@ class RemoteHost:
     @property
     def wanted_bytes(self) -> int:
         """The size of the files that the host lacks."""
-        return sum(map(self.size_of, self.lacking_files))
+        return sum(map(self.file_size, self.lacking_files))
 
-    def size_of(self, name: str) -> int:
+    def file_size(self, name: str) -> int:
         """Returns the size of one of the `lacking_files`."""
         listed = self._workspace.listing.files.get(self.lacking_files[name])
         size, _ = listed or self._shared_outputs[name]

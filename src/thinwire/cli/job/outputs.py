@@ -17,13 +17,11 @@ from itertools import islice
 from pathlib import Path
 
 from thinwire.cli.hosts.files import LOGS, Listing, create_logs_folder, is_secret_file
-from thinwire.coordination.machine.file_kinds import is_checkpoint
+from thinwire.coordination.machine.file_kinds import MAX_FOLDER_ENTRIES, is_checkpoint
 
 JOB_TIMES = Path(LOGS, "jobs")
 SLACK = 5.0
 """Seconds by which a job may outlive the time of its file."""
-MAX_ENTRIES = 1000
-"""A folder with more entries is a dataset, which would take long to search."""
 Period = tuple[float, float]
 
 
@@ -53,8 +51,8 @@ def earlier_outputs() -> list[Path]:
 def _written_in(periods: Sequence[Period], path: Path) -> Iterator[Path]:
     with suppress(OSError):
         if path.is_dir():
-            entries = [*islice(path.iterdir(), MAX_ENTRIES + 1)]
-            for entry in entries if len(entries) <= MAX_ENTRIES else ():
+            entries = [*islice(path.iterdir(), MAX_FOLDER_ENTRIES + 1)]
+            for entry in entries if len(entries) <= MAX_FOLDER_ENTRIES else ():
                 if not entry.is_symlink():
                     yield from _written_in(periods, entry)
         elif any(start <= path.stat().st_mtime <= end for start, end in periods):

@@ -49,7 +49,7 @@ class NewExperiment(Exception):
 
 
 class StartOver(NewExperiment):
-    """Like `NewExperiment`, for an unchanged command. `step` is that of the run's state, if any."""
+    """An unchanged command starts a new run. `step` is the step of the stored state, if any."""
 
     def __init__(self, seed: int, step: int | None) -> None:
         super().__init__(seed, "the script starts as it would on one machine")

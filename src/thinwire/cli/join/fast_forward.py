@@ -33,7 +33,7 @@ def back_up_files(channel: FolderChannel, machine: int, command: Sequence[str]) 
 
 def clean_up_files(channel: FolderChannel, has_failed: bool = False) -> str:
     """Cleans up after a command. Returns the last line for the user if it has fast-forwarded."""
-    remove_fast_forward_files(channel.folder)
+    _remove_fast_forward_files(channel.folder)
     backup = Backup(Path(channel.text_of(BACKUP))) if channel.has(BACKUP) else None
     if channel.has(PASSED):
         text = (
@@ -48,11 +48,11 @@ def clean_up_files(channel: FolderChannel, has_failed: bool = False) -> str:
         return ""
     if backup is not None and (changed := backup.finish()):
         folder = one_line(shortest(backup.folder))
-        return f"{text}. What it had written before to {_named(changed)} is kept in {folder}"
+        return f"{text}. What it had written before to {_join_names(changed)} is kept in {folder}"
     return text if channel.has(PASSED) else ""
 
 
-def remove_fast_forward_files(channel_folder: Path) -> None:
+def _remove_fast_forward_files(channel_folder: Path) -> None:
     """Removes each listed file that the script has not written again, and each emptied folder.
 
     It also restores the earlier files that were only hidden when the script tried to remove them.
@@ -75,11 +75,11 @@ def remove_fast_forward_files(channel_folder: Path) -> None:
     if removed:
         LOG.info(
             "removed %s, which the script wrote while it only passed through those steps. The "
-            "machines that trained them have the true files", _named(removed),
+            "machines that trained them have the true files", _join_names(removed),
         )  # fmt: skip
 
 
-def _named(paths: Sequence[Path]) -> str:
+def _join_names(paths: Sequence[Path]) -> str:
     names = ", ".join(one_line(shortest(path)) for path in paths[:MAX_NAMED])
     rest = len(paths) - MAX_NAMED
     return f"{names} and {rest} more" if rest > 0 else names

@@ -69,7 +69,7 @@ class Command(Protocol):
 
     @property
     def last_line(self) -> str:
-        """What the user must know of the results of a command that has ended; "" if nothing."""
+        """The message about the results of a command that has ended, or "" if there is none."""
 
     @property
     def stopped_by(self) -> int:

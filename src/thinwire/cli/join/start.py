@@ -367,7 +367,7 @@ class Start:
         return StartResult(code, stopped_by=stopped_by, has_hung=has_hung)
 
     def _advice_after_stop(self) -> str:
-        """Says what the same command will do."""
+        """Returns a sentence on the effect of running the same command again."""
         options = self._options
         if options.is_client:
             return "The same command brings it back"

@@ -35,15 +35,13 @@ from thinwire.cli.hosts.paths import (
 )
 from thinwire.cli.hosts.variables import is_of_machine, variables_read
 from thinwire.cli.plan.writable import writable_folders
-from thinwire.coordination.machine.file_kinds import is_environment
+from thinwire.coordination.machine.file_kinds import MAX_FOLDER_ENTRIES, is_environment
 from thinwire.coordination.machine.inputs import is_in_host_copy
 from thinwire.errors import ConfigError
 
 MAX_COPIED_BYTES = 1 << 29
 BYTES_PER_FILE = 1 << 15
 """Creating a file takes about as long as copying this many bytes."""
-MAX_ENTRIES = 1000
-"""A folder with more entries is a dataset: it is linked whole, and not searched for links."""
 MAX_SEARCHED_FOLDERS = 2000
 
 
@@ -186,7 +184,7 @@ class _CopiedTree:
         is_loop = folder.is_symlink() and folder.parent.resolve().is_relative_to(folder.resolve())
         if is_loop or self._budget < 0:
             return False
-        return self._cost(folder) <= self._budget or len(_entries(folder)) <= MAX_ENTRIES
+        return self._cost(folder) <= self._budget or len(_entries(folder)) <= MAX_FOLDER_ENTRIES
 
     def _cost(self, path: Path) -> int:
         """Returns the bytes that a copy of a path counts for, as far as the budget reaches."""
@@ -203,7 +201,7 @@ class _CopiedTree:
         return cost
 
 
-def _entries(folder: Path, limit: int = MAX_ENTRIES) -> list[Path]:
+def _entries(folder: Path, limit: int = MAX_FOLDER_ENTRIES) -> list[Path]:
     """Returns a folder's entries, but at most one more than `limit`."""
     with suppress(OSError), os.scandir(folder) as entries:
         return [Path(entry) for entry in islice(entries, limit + 1)]
@@ -218,7 +216,7 @@ def _link_targets(folder: Path) -> Iterator[Path]:
             return
         entries: Iterable[os.DirEntry[str]] = ()
         with suppress(OSError), os.scandir(pending.popleft()) as scan:
-            entries = [*islice(scan, MAX_ENTRIES)]
+            entries = [*islice(scan, MAX_FOLDER_ENTRIES)]
         for entry in entries:
             if entry.is_symlink():
                 target = Path(os.path.realpath(entry))

@@ -24,9 +24,13 @@ from pathlib import Path
 
 import psutil
 
-from thinwire.coordination.machine.file_kinds import is_checkpoint, is_environment
+from thinwire.coordination.machine.file_kinds import (
+    BACKUPS_FOLDER,
+    MAX_FOLDER_ENTRIES,
+    is_checkpoint,
+    is_environment,
+)
 
-KEPT = "thinwire-kept"
 SUFFIX = ".earlier"
 INDEX = "originals.json"
 """Maps each copy to its original. It exists until the backup is finished."""
@@ -35,8 +39,6 @@ MAX_BYTES = 1 << 28
 """The newest files are copied up to these totals, which takes less than a second."""
 MAX_LARGE_CHECKPOINTS = 8
 """Further checkpoints are only linked, until the script is known to fast-forward."""
-MAX_ENTRIES = 1000
-"""A folder with more entries is a dataset, and is not searched."""
 MAX_SEARCHED = 20_000
 
 
@@ -56,9 +58,9 @@ class Backup:
             since: the time before which no file counts.
         """
         name = f"{time.strftime('%Y-%m-%d-%H%M%S')}-machine-{machine}-{os.getpid()}"
-        backup = Backup(Path.cwd() / KEPT / name)
-        named = (word.rpartition("=")[2] for word in command)
-        folders = [Path.cwd(), *(Path(os.path.abspath(n)) for n in named if os.path.isdir(n))]
+        backup = Backup(Path.cwd() / BACKUPS_FOLDER / name)
+        words = (word.rpartition("=")[2] for word in command)
+        folders = [Path.cwd(), *(Path(os.path.abspath(w)) for w in words if os.path.isdir(w))]
         statuses = {path: status for path, status in _files_in(folders) if status.st_mtime >= since}
         newest_first = sorted(statuses, key=lambda path: -statuses[path].st_mtime)
         with suppress(OSError):
@@ -68,7 +70,7 @@ class Backup:
     @staticmethod
     def unfinished(machine: int) -> list[Backup]:
         """Returns the backups that a machine has left in the working folder, as at a power cut."""
-        indices = Path.cwd().glob(f"{KEPT}/*-machine-{machine}-*/{INDEX}")
+        indices = Path.cwd().glob(f"{BACKUPS_FOLDER}/*-machine-{machine}-*/{INDEX}")
         owners = {index.parent: index.parent.name.rpartition("-")[2] for index in indices}
         return [Backup(folder) for folder, pid in owners.items() if not psutil.pid_exists(int(pid))]
 
@@ -170,9 +172,9 @@ def _files_in(folders: Sequence[Path]) -> Iterator[tuple[Path, os.stat_result]]:
     while pending and searched < MAX_SEARCHED:
         folder = pending.popleft()
         with suppress(OSError), os.scandir(folder) as scan:
-            entries = [*islice(scan, MAX_ENTRIES + 1)]
+            entries = [*islice(scan, MAX_FOLDER_ENTRIES + 1)]
             searched += len(entries)
-            if len(entries) > MAX_ENTRIES and folder != Path.cwd():
+            if len(entries) > MAX_FOLDER_ENTRIES and folder != Path.cwd():
                 continue
             for entry in entries:
                 if entry.name.startswith((".", "thinwire-")):

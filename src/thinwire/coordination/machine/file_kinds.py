@@ -9,7 +9,11 @@ from pathlib import Path
 
 KEY_FILE = ".key"
 """The file in a listener's folder that has the run's key."""
-ENVIRONMENT_NAMES = (".git", ".hg", "__pycache__", "node_modules", "thinwire-kept")
+BACKUPS_FOLDER = "thinwire-kept"
+"""The folder, in the working folder, that has the backups of a user's files."""
+MAX_FOLDER_ENTRIES = 1000
+"""A folder with more entries is a dataset, which would take long to search or to copy."""
+ENVIRONMENT_NAMES = (".git", ".hg", "__pycache__", "node_modules", BACKUPS_FOLDER)
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG", KEY_FILE)
 """A folder with one of these entries is a Python environment, a tool's cache or a run."""
 _CHECKPOINT_START = re.compile(rb'PK\x03\x04.*/data\.pkl|\x80[\x02-\x05]|.{4}\0{4}\{"', re.DOTALL)

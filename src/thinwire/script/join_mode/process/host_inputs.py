@@ -23,7 +23,7 @@ UNKNOWN_CAUSE = (
 
 
 class HostInputs(NamedTuple):
-    """What a script has read by its first step. Only `needed` is known after a resume.
+    """A script's inputs up to its first step. Only `needed` is known after a resume.
 
     Args:
         checksums: the checksum of each input file, by a name that all machines share.
