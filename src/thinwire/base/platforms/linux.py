@@ -16,6 +16,8 @@ from pathlib import Path
 IS_PRESENT = sys.platform == "linux"
 _PR_SET_PDEATHSIG = 1
 _SO_MEMINFO = 55
+_TCP_USER_TIMEOUT = 18
+"""A Python that was built with old headers, as some of conda's are, lacks this name."""
 _TCP_RTO_MAX_MS = 44
 _MAX_RETRANSMISSION_PAUSE_MS = 2000
 """A shorter pause would repeat packets that only wait in a slow link's queue."""
@@ -146,7 +148,7 @@ def limit_retransmissions(connected: socket.socket, seconds: float) -> None:
     if sys.platform == "linux":
         tcp = socket.IPPROTO_TCP
         with suppress(OSError):  # Sandboxes may lack the options, and the second needs Linux 6.15.
-            connected.setsockopt(tcp, socket.TCP_USER_TIMEOUT, int(1e3 * seconds))
+            connected.setsockopt(tcp, _TCP_USER_TIMEOUT, int(1e3 * seconds))
             connected.setsockopt(tcp, _TCP_RTO_MAX_MS, _MAX_RETRANSMISSION_PAUSE_MS)
 
 
