@@ -2,6 +2,7 @@
 
 import argparse
 import csv
+import functools
 import hashlib
 import json
 import os
@@ -32,18 +33,30 @@ given = parser.parse_args()
 ddp_options.apply_options(given)
 
 
-class TimedTrainer(hf.Trainer):
-    """Notes when the first step begins, and lets each micro-batch sleep up to its pace."""
+class Start(hf.TrainerCallback):
+    """Notes when the first step begins."""
 
     began = 0.0
 
-    def training_step(self, *arguments):
-        now = time.time()
-        self.began = self.began or now
-        loss = super().training_step(*arguments)
-        pace = given.pace[int(os.environ.get("THINWIRE_MACHINE", "0"))]
-        time.sleep(max(0, now + pace - time.time()))
-        return loss
+    def on_step_begin(self, *_, **__):
+        self.began = self.began or time.time()
+
+
+def pace_passes(model: torch.nn.Module, seconds: float) -> None:
+    """Lets each backward pass sleep until `seconds` have passed since its forward pass began."""
+    forward = model.forward
+    queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+
+    @functools.wraps(forward)
+    def paced(*arguments, **named):
+        end = time.time() + seconds
+        outputs = forward(*arguments, **named)
+        if outputs.loss.requires_grad:
+            sleep = lambda: time.sleep(max(0, end - time.time()))  # noqa: E731
+            outputs.loss.register_hook(lambda _: queue_callback(sleep))
+        return outputs
+
+    model.forward = paced
 
 
 def rows_of(name: str) -> list[list[str]]:
@@ -90,11 +103,16 @@ arguments = hf.TrainingArguments(
     report_to=[],
 )
 collator = hf.DataCollatorWithPadding(tokenizer)
-trainer = TimedTrainer(model, arguments, collator, train, test, compute_metrics=scores_of)
+if pace := given.pace[int(os.environ.get("THINWIRE_MACHINE", "0")) % 2]:
+    pace_passes(model, pace)
+start = Start()
+trainer = hf.Trainer(
+    model, arguments, collator, train, test, compute_metrics=scores_of, callbacks=[start]
+)
 if not given.untrained:
     trainer.train()
 trainer.save_model("model")
-found = {"began": trainer.began, "saved": time.time()}
+found = {"began": start.began, "saved": time.time()}
 scores = trainer.evaluate()
 found |= {"loss": scores["eval_entropy"], "accuracy": scores["eval_accuracy"]}
 file = Path("model/model.safetensors")

@@ -64,7 +64,7 @@ def emulate(model: nn.Module, scale: float, launches: Sequence[Sequence[float]])
     stream = Stream()
     model.compute = stream.queue
     # A script waits for the device when it copies a batch there.
-    model.register_forward_pre_hook(lambda *_: stream.synchronize())
+    model.wait_for_device = stream.synchronize
     timer.has_streams = lambda _: True
     timer.mark = lambda *_, **__: Event(stream)
     host.begin_to_cpu = lambda data: (data, Event(stream).query)

@@ -63,14 +63,17 @@ class PacedModel(nn.ModuleList):
 
     Attributes:
         compute: takes the time of some kernels.
+        wait_for_device: waits until they have ended.
     """
 
     def __init__(self, step: Step) -> None:
         super().__init__(Layer(round(step.tensors / LAYERS)) for _ in range(LAYERS))
         self.step = step
         self.compute: Callable[[float], None] = time.sleep
+        self.wait_for_device: Callable[[], None] = lambda: None
 
     def forward(self, x: Tensor) -> Tensor:
+        self.wait_for_device()
         seconds, _, passes, fixed, *_ = self.step
         share = fixed + (1 - fixed) * len(x) * passes / BATCH
         third = seconds / passes * share / 3 if self.training else 0.0

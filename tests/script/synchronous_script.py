@@ -33,7 +33,17 @@ if style == "wide":  # Its gradient has two buckets.
 
     send = Reduction.send_bucket
     Reduction.send_bucket = lambda *a, **k: print("early:", in_backward()) or send(*a, **k)
-model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
+
+
+class Counting(nn.Tanh):
+    rows = 0
+
+    def forward(self, x):
+        Counting.rows = len(x)
+        return super().forward(x)
+
+
+model = nn.Sequential(nn.Linear(16, 32), middle, Counting(), nn.Linear(32, 4))
 if "subclass" in style:  # A weight of its own class makes the run choose local steps.
     model[0].bias = type("Bias", (nn.Parameter,), {})(model[0].bias.data)
 parts_are_slow = Path("parts_are_slow").exists()
@@ -59,12 +69,12 @@ def loader(batch=24, **more):
 
 
 def loss_of(module, batch):
-    print(f"computed {len(batch[0])}", flush=True)
-    samples = len(batch[0])
+    scores = module(batch[0])
+    samples = Counting.rows
+    print(f"computed {samples}", flush=True)
     if parts_are_slow:
         time.sleep(0.1 if samples == (12 if "ranks" in style else 24) else 0.15)
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
-    scores = module(batch[0])
     if looks:
         hits = (scores.argmax(1) == batch[1]).sum().item()
         print(f"hits {hits}", flush=True)

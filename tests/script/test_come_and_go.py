@@ -25,6 +25,8 @@ protocol.OFFLINE_AFTER = 2.0
 batch, pause = int(sys.argv[1]), float(sys.argv[2])
 torch.manual_seed(0)
 model, x = torch.nn.Linear(8, 1), torch.randn(300 * batch, 8)
+forward = model.forward
+model.forward = lambda x: globals().update(computed=len(x)) or forward(x)
 wrapped = model
 if "LOCAL_RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
@@ -35,9 +37,9 @@ for rows in torch.utils.data.DataLoader(x, batch, shuffle=True, generator=order)
     optimizer.zero_grad()
     (wrapped(rows)[:, 0] - rows[:, 0]).square().mean().backward()
     optimizer.step()
-    sizes.append(len(rows))
-    print(f"stepped on {len(rows)}", flush=True)
-    time.sleep(pause * (batch // 2 not in sizes or len(rows) < batch))
+    sizes.append(computed)
+    print(f"stepped on {computed}", flush=True)
+    time.sleep(pause * (batch // 2 not in sizes or computed < batch))
 print(f"saved {model.state_dict()['weight'][0, 0]}.")
 """
 PYTHON = (sys.executable, "train.py")

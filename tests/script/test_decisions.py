@@ -10,11 +10,20 @@ import torch
 from thinwire.script.join_mode.split.decisions import place_of_decision
 from thinwire.script.join_mode.split.terms import LossGraph
 
-class Any(float):
-    def __call__(self, *args, **named): return 0
-    def __getattr__(self, name): return self
+class Judge:
+    best = 9
+    def __call__(self, score, *_): return self.judge(score)
+    def judge(self, score): self.best = score if score < self.best else self.best
 
-plateau = early_stopping = meter = writer = optimizer = other = Any()
+class Meter:
+    mean = 0
+    def __call__(self, *values): return 0
+    def note(self, value): self.mean = value
+    def step_log_best(self, name, value): self.text = f"{name} {value}"
+
+optimizer = torch.optim.SGD([torch.ones(1)])
+plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+show_progress, meter, writer, other = Judge(), Meter(), Meter(), Meter()
 found = []
 best = 9
 weight = torch.ones(1, requires_grad=True)
@@ -50,13 +59,15 @@ def loop(after, rest="", before="pass"):
 DECIDE = {
     "a plateau": EPOCH + "plateau.step(train())",
     "a returned mean": EPOCH + "mean = train()\nif mean < best: best = mean",
-    "a helper": EPOCH + "mean, _ = train(), 0\nearly_stopping(mean, weight)",
+    "a helper": EPOCH + "mean, _ = train(), 0\nshow_progress(mean, weight)",
     "a test of a call": EPOCH + "mean = train()\nif other(mean): pass",
     "a loop's own test": EPOCH + "seen = [1]\nwhile min(seen) > 0.5: seen.append(train() - 1)",
     "a comprehension": EPOCH + "plateau.step(sum([train() for _ in range(2)]))",
     "a sum": loop("total += loss.item()", "    is_better = total < best"),
-    "a meter": loop("meter.update(loss.item())", "    if meter.mean < 0.1: break"),
-    "an early read": loop("pass", "    plateau.step(losses)", before="losses.append(loss.item())"),
+    "a meter": loop("meter.note(loss.item())", "    if meter.mean < 0.1: break"),
+    "an early read": loop(
+        "pass", "    plateau.step(losses[0])", before="losses.append(loss.item())"
+    ),
     "a sum that is reset": loop(
         "total += loss.item()\n        if n == 9: total = 0", "    plateau.step(total)"
     ),
@@ -64,7 +75,7 @@ DECIDE = {
     "    self.last = loss.item()\nself = other\nstep(self)\nif self.last < 1: pass",
 }
 ONLY_SHOW = {
-    "a print": loop("print(loss.item() < 1, f'{loss > 0}'); writer.add_scalar('loss', loss)"),
+    "a print": loop("print(loss.item() < 1, f'{loss > 0}'); writer.step_log_best('loss', loss)"),
     "a guard": loop("assert loss < 9\n        if math.isnan(loss.item()) or loss is None: break"),
     "a count": loop("losses.append(loss.item())", "    if len(losses) > 3: optimizer.step()"),
     "a validation": EPOCH + "mean = train()\nscore = validate()\nif score < best: print(mean)",

@@ -37,7 +37,7 @@ def test_a_late_trainer_ends_as_the_first_does(machines, monkeypatch, kind, opti
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(SCRIPT.read_text())
     command = *forked.script(has_trainer=True), "train.py", kind
-    options += " --speed 1"
+    options += " --speed 1 --batch split"
     place = f"--listen 127.0.0.1:{free_port()} --join run"
     started = [machines.start(f"{place} {options}", *command, "machine-0")]
     line_with("this is machine", started[0].stderr)

@@ -33,11 +33,13 @@ def start_both(script: Script, machines, monkeypatch, command, sync="gradients",
         Path(name).write_text(text)
     address = Path("run/.address")
     port = int(address.read_text().split(":")[-1]) if address.exists() else free_port()
-    options = f"--listen 127.0.0.1:{port} --join run --sync {sync} --speed 1 {first_options}"
+    # A model has no ordinary weights inside a transform, so its calls cannot be checked.
+    shared = "--speed 1" + " --batch split" * (script.gradients == "torch.func")
+    options = f"--listen 127.0.0.1:{port} --join run --sync {sync} {shared} {first_options}"
     first = machines.start(options, *command, "machine-0")
     line_with("this is machine", first.stderr)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
-    options = "--speed 1"
+    options = shared
     if script.difference == "link":
         link = Forwarder(port)
         machines.callback(link.close)

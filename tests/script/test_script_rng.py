@@ -95,7 +95,8 @@ def test_a_first_machine_prints_the_bits_of_any_plain_script(sizes, machines, mo
     plain = subprocess.run(command, check=True, capture_output=True, text=True)
     printed, log = first.communicate(timeout=200)
     assert (first.returncode, printed) == (0, plain.stdout), log
-    assert "--machines 2 --batch keep" in " ".join(log.split())
+    line = "8 rows of each call" if sizes == "8 1" else "cannot be split"
+    assert line in " ".join(log.split())
 
 
 KEEPS_ITERATOR = """

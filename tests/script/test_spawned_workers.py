@@ -65,7 +65,7 @@ def test_machines_divide_the_data_and_no_worker_follows_the_script(
     first = machines.start(options, *command, "0.pt")
     line_with("this is machine", first.stderr)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
-    outputs, _ = ended(first, machines.start("--speed 1", *command, "1.pt"))
+    outputs, _ = ended(first, machines.start(f"--batch {batch} --speed 1", *command, "1.pt"))
     for output in outputs:
         script, *workers = output.splitlines()
         assert script.split()[::2] == ["__main__", "True"]

@@ -56,7 +56,7 @@ def step_ends(*_):
 register_optimizer_step_post_hook(step_ends)
 atexit.register(lambda: print("calls:", statistics.median(calls[139:171])))
 """
-MAX_ADDED_CALLS = 1450
+MAX_ADDED_CALLS = {"--batch split": 1450, "": 3000}
 """Calls of Python and built-in functions, in a step without a review or a meeting."""
 
 
@@ -88,14 +88,16 @@ def test_a_steady_step_touches_no_file_and_all_report_one_speed_up(run) -> None:
 
 
 @pytest.mark.network
-def test_a_steady_step_adds_few_calls_to_the_script(run) -> None:  # noqa: F811
+@pytest.mark.parametrize("way", MAX_ADDED_CALLS)
+def test_a_steady_step_adds_few_calls_to_the_script(run, way) -> None:  # noqa: F811
     Path("train.py").write_text(COUNTS_CALLS + SCRIPT.read_text())
     run.steps = 180
-    outputs, _ = run.together("--machines 2 --sync gradients --speed 1", "--speed 1")
+    options = f"--speed 1 {way}"
+    outputs, _ = run.together(f"--machines 2 --sync gradients {options}", options)
     run.monkeypatch.delenv("MEET")
     alone = subprocess.run(run.command("alone"), check=True, capture_output=True, text=True)
     *joined, plain = (float(each.rpartition("calls:")[2]) for each in (*outputs, alone.stdout))
-    assert 0 < max(joined) - plain < MAX_ADDED_CALLS
+    assert 0 < max(joined) - plain < MAX_ADDED_CALLS[way]
 
 
 @pytest.mark.network

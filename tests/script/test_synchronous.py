@@ -91,11 +91,12 @@ def run(machines, monkeypatch):  # noqa: F811
 
 
 @pytest.mark.parametrize("style", ["by_hand", "ranks", "accelerate", "lightning"])
-def test_two_machines_take_the_steps_of_one(run, style) -> None:
+def test_two_machines_that_split_batches_take_the_steps_of_one(run, style) -> None:
     if style in ("accelerate", "lightning"):
         pytest.importorskip(style)
     run.style = style
-    outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    options = "--batch split --speed 1"
+    outputs, logs = run.together(f"--sync gradients {options}", options)
     assert all(SYNCHRONOUS in log for log in logs), logs
     assert warnings_in(logs) == set(), logs
     # Each may have taken the whole first step, and times three more unless it has micro-batches.

@@ -48,14 +48,14 @@ if wrapped is not model:
     torch.distributed.destroy_process_group()
 """
 PYTHON = (sys.executable,)
-COMPARES = r"the loss of line \d+ of \S*train.py compares the samples"
+COMPARES = r"the Sequential that line \d+ of \S*train.py calls has outputs for a sample that depend"
 
 
 @pytest.mark.parametrize(
     ("python", "kind", "why"),
     [
         (PYTHON, "centered", COMPARES),
-        (PYTHON, "BatchNorm", "BatchNorm"),
+        (PYTHON, "BatchNorm", r"the Sequential .* gets too few rows: BatchNorm"),
         pytest.param(TWO_RANKS, "centered", COMPARES, marks=exhaustive),
     ],
 )

@@ -26,6 +26,29 @@ class DeviceNumber:
         return float(self._copy)
 
 
+class HostCopies:
+    """Copies of some tensors on the host, which have been started."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._copies = [
+            each.to(host.CPU, non_blocking=has_streams(each.device)) for each in tensors
+        ]
+        devices = {each.device for each in tensors if has_streams(each.device)}
+        self._events = [*map(mark, devices)]
+
+    @property
+    def have_arrived(self) -> bool:
+        """Whether `result` would return at once."""
+        return all(event.query() for event in self._events)
+
+    def result(self) -> list[Tensor]:
+        """Waits for the copies, and returns them."""
+        for event in self._events:
+            if not event.query():
+                event.synchronize()
+        return self._copies
+
+
 def begin_read(value: float | Tensor) -> SupportsFloat:
     """Starts reading a scalar; `float()` of the result gives the value at the time of this call."""
     if not isinstance(value, Tensor) or value.is_cpu:

@@ -132,9 +132,9 @@ def run(
         str | None,
         typer.Option(
             metavar="split|keep",
-            help="Split each of the script's steps across the machines, or keep whole batches and "
-            "shard the data. The default is keep for numbered machines, and split otherwise. If "
-            "given, split also accepts that a loop sees only a part of each batch.",
+            help="split divides each batch in the loader, so the script sees only a part. keep "
+            "shards the data, and is the default for numbered machines. Otherwise, only the "
+            "model's calls are divided.",
             rich_help_panel=TRAINING,
         ),
     ] = None,

@@ -179,12 +179,32 @@ class Manager:
 
         Calls are matched by their order since the last exchange, or since `period` has last grown.
         """
+        return self.begin_all_gather(data, authors, period, timeout)()
+
+    def begin_all_gather(
+        self,
+        data: Bytes,
+        authors: Collection[int] | None = None,
+        period: int = 0,
+        timeout: float = math.inf,
+    ) -> Callable[[], Mapping[int, Bytes]]:
+        """Sends the data of an `all_gather`, and returns a function that waits for its result.
+
+        That result is empty if an exchange or another such call has come between.
+        """
         group = self.group
         if group is None:
-            return {}
+            return dict
         if authors is None:
             authors = {*group.members} - group.newcomers
-        return self._run(group.swap_note(data, authors, period, timeout)) or {}
+        self._summing.end()  # Only one thread at a time may use the mailbox.
+        tag = group.post_note(data, period)
+
+        def collect() -> Mapping[int, Bytes]:
+            notes = group.collect_note(tag, data, authors, timeout)
+            return (self._run(notes) if self.group is group else None) or {}
+
+        return collect
 
     def backward_begins(self, mean: GradientMean, contribution: Contribution) -> None:
         """Lets a backward pass that should complete a step's gradient send its buckets early."""

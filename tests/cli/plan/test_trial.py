@@ -91,8 +91,9 @@ def test_a_script_is_measured_and_its_files_stay(plan) -> None:
 @pytest.mark.network
 def test_a_script_that_cannot_be_split_or_fails_gets_no_table(plan) -> None:
     said = " ".join(plan("train.py", "coupled").stdout.split())
-    assert re.search(r"no, since the loss of line \d+ of .+ compares the samples of a batch", said)
-    assert said.endswith("Train this job on one machine.")
+    assert re.search(r"no, since the Sequential .+ depend on the other samples", said)
+    assert "Train this job on one machine." in said
+    assert "Expected speedup" not in said
     failed = plan("-c", "1 / 0")
     assert (failed.returncode, "ZeroDivisionError" in failed.stderr) == (2, True)
     assert "before it took five steps" in " ".join(plan("-c", "pass").stderr.split())

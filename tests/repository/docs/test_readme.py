@@ -17,14 +17,16 @@ from torch.utils.data import DataLoader
 assert not any("tw1-" in value for value in os.environ.values())
 torch.manual_seed(0)
 model, x = torch.nn.Linear(8, 1), torch.randn(int(os.environ.get("SIZE", 4096)), 8)
+forward = model.forward
+model.forward = lambda x: globals().update(computed=len(x)) or forward(x)
 optimizer, sizes = torch.optim.AdamW(model.parameters(), 0.02), []
 for rows in DataLoader(x, 8, shuffle=True):
     optimizer.zero_grad()
     (loss := (model(rows)[:, 0] - rows[:, 0]).square().mean()).backward()
     optimizer.step()
     print("stepped", flush=True)
-    sizes.append(len(rows))
-    time.sleep(0 if 4 in sizes else 0.02 * len(rows))  # So that the other machine comes in time.
+    sizes.append(computed)
+    time.sleep(0 if 4 in sizes else 0.02 * computed)  # So that the other machine comes in time.
 print(f"sizes {sizes}, saved {model.state_dict()['weight'][0, 0]}.")
 """
 

@@ -154,11 +154,6 @@ PATCHES = {
             "script.join_mode.split.at_model.call:_without_statistics",
         ),
         Patch(
-            "`Function.apply`, `Tensor.backward`, torch's function modes and the compiler's stance",
-            "record a loss until it has been checked",
-            "base.private_apis.operations:_patch",
-        ),
-        Patch(
             "a loader's `in_order`",
             "gives all machines their batches in one order",
             "script.join_mode.data.sweeps:__init__",

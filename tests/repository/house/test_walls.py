@@ -350,3 +350,17 @@ def test_an_offence_is_seen(line: str) -> None:
 def test_a_draw_from_a_generator_is_no_offence() -> None:
     assert offences(ast.parse("torch.rand(3, generator=g)\nkernels.randk(u)"), "thinwire") == []
     assert offences(ast.parse("torch.Generator(device).manual_seed(1)"), "thinwire") == []
+
+
+def test_no_module_outside_the_split_reaches_into_the_splitter() -> None:
+    values = {"part", "step"}
+    found = []
+    for path in files():
+        if "script" not in path.parts or "split" in path.parts:
+            continue
+        for node in ast.walk(tree_of(path)):
+            match node:
+                case ast.Attribute(ast.Attribute(owner, name)) if name not in values:
+                    if ast.unparse(owner).endswith(("splitter", "choice")):
+                        found.append(f"{path.name}: {ast.unparse(node)}")
+    assert found == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import random
 from textwrap import indent
 from typing import NamedTuple
@@ -256,6 +257,37 @@ class Script(NamedTuple):
 
 def _block(head: str, lines: list[str]) -> str:
     return head + "\n" + indent("\n".join(lines), "    ")
+
+
+MISLEADING_WORDS = ["loss", "total", "step", "log", "count", "best", "batch", "acc", "x", "print"]
+
+
+def with_random_names(text: str, seed: int) -> str:
+    """Renames all variables, functions and classes of a script, except its methods."""
+    tree = ast.parse(text)
+    nodes = [*ast.walk(tree)]
+    names = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
+    names |= {n.arg for n in nodes if isinstance(n, ast.arg)}
+    definitions = [n for n in tree.body if isinstance(n, ast.FunctionDef | ast.ClassDef)]
+    names |= {definition.name for definition in definitions}
+    classes = (each for each in definitions if isinstance(each, ast.ClassDef))
+    fields = (n for each in classes for n in each.body if isinstance(n, ast.Assign))
+    of_classes = {target for field in fields for target in field.targets}
+    draw = random.Random(seed)
+    new = {
+        name: "_".join([*draw.sample(MISLEADING_WORDS, 2), str(number)])
+        for number, name in enumerate(sorted(names))
+    }
+    for node in nodes:
+        if isinstance(node, ast.Name) and node not in of_classes:
+            node.id = new.get(node.id, node.id)
+        elif isinstance(node, ast.arg):
+            node.arg = new.get(node.arg, node.arg)
+        elif isinstance(node, ast.Global):
+            node.names = [new.get(name, name) for name in node.names]
+    for definition in definitions:
+        definition.name = new.get(definition.name, definition.name)
+    return ast.unparse(tree)
 
 
 def script_of(seed: int) -> Script:

@@ -4,15 +4,14 @@ import copy
 import gc
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
-from threading import Barrier
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from thinwire.script.join_mode.split.at_model.call import Shares, SplitCall
+from tests.script.at_model.pair import Link, Machine, gradient_of
+from thinwire.base.private_apis.deferred import plain
 from thinwire.script.join_mode.split.at_model.check import check_call
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 
@@ -67,57 +66,8 @@ def in_place(call, models):
     return hidden.view(-1).cumsum(0).square().mean() + len(hidden.tolist())
 
 
-class Link:
-    """Carries the notes of two threads, or loses all of them."""
-
-    def __init__(self, is_up):
-        self.is_up = is_up
-        self.notes = {}
-        self.sent = 0
-        self.barrier = Barrier(2, timeout=30)
-
-
-class Machine:
-    needs_no_values = False
-    inside_call = nullcontext
-
-    def __init__(self, number, link, layouts):
-        self.number = number
-        self.models = new_models()
-        self.fraction = len(ROWS[number]) / 9
-        self.calls = []
-        self._link = link
-        self._layouts = layouts
-
-    def swap(self, note):
-        link = self._link
-        if not link.is_up:
-            return {}
-        link.notes[self.number] = note
-        link.sent += 1
-        link.barrier.wait()
-        notes = {1 - self.number: link.notes[1 - self.number]}
-        link.barrier.wait()
-        return notes
-
-    def compare_generators(self, checksums, device):
-        assert all(each == [0] for each in checksums.values())
-
-    def call(self, module, *args):
-        shares = Shares(self.number, ROWS, ROWS[self.number], self.fraction, len(self.calls))
-        layout = self._layouts[type(module)]
-        self.calls.append(SplitCall(module, module, Arguments(args, {}), layout, shares, self, [0]))
-        return self.calls[-1].run()
-
-    def step(self, job):
-        loss = job(self.call, self.models)
-        loss.backward()
-        return loss.item()
-
-
-def gradient_of(models):
-    grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in models.parameters()]
-    return nn.utils.parameters_to_vector(grads)
+def new_machine(number, link, layouts):
+    return Machine(number, ROWS, link, new_models(), layouts)
 
 
 def whole_step(job):
@@ -128,19 +78,16 @@ def whole_step(job):
 
 
 def two_machines(link):
-    plain, with_loss, _ = copy.deepcopy(new_models())
+    linear, with_loss, _ = copy.deepcopy(new_models())
     layouts = {
-        nn.Linear: check_call(plain, plain, Arguments((X,), {})),
+        nn.Linear: check_call(linear, linear, Arguments((X,), {})),
         WithLoss: check_call(with_loss, with_loss, Arguments((X, Y), {})),
     }
-    return [Machine(number, link, layouts) for number in ROWS]
+    return [new_machine(number, link, layouts) for number in ROWS]
 
 
-@pytest.mark.parametrize(
-    ("job", "notes"),
-    [(contrastive, 2), (loss_inside, 1), (a_rare_term, 1), (two_models, 2), (in_place, 1)],
-)
-def test_unequal_parts_add_up_and_unused_outputs_are_not_sent(job, notes):
+@pytest.mark.parametrize("job", [contrastive, loss_inside, a_rare_term, two_models, in_place])
+def test_unequal_parts_add_up_and_outputs_share_their_notes(job):
     link = Link(is_up=True)
     machines = two_machines(link)
     with ThreadPoolExecutor(2) as pool:
@@ -149,7 +96,7 @@ def test_unequal_parts_add_up_and_unused_outputs_are_not_sent(job, notes):
     assert losses == pytest.approx([loss, loss])
     mean = sum(machine.fraction * gradient_of(machine.models) for machine in machines)
     torch.testing.assert_close(mean, gradient)
-    assert link.sent == 2 * notes
+    assert link.sent == (4 if job is two_models else 2)
 
 
 @pytest.mark.parametrize("job", [contrastive, loss_inside, a_rare_term, two_models, in_place])
@@ -181,16 +128,32 @@ def test_machines_of_other_precisions_get_the_same_outputs(first):
         rows = []
         machine.models[0].register_forward_hook(lambda *call: rows.append(len(call[2])))
         with torch.autocast("cpu", dtype, enabled=dtype != torch.float32):
-            outputs = machine.call(machine.models[0], X).clone().float()
+            outputs = plain(machine.call(machine.models[0], X)).float()
         assert rows == [len(ROWS[machine.number])]
         return outputs
 
     # Not in the threads, which would draw their weights from one generator.
-    machines = [Machine(number, link, layouts) for number in ROWS]
+    machines = [new_machine(number, link, layouts) for number in ROWS]
     with ThreadPoolExecutor(2) as pool:
         one, other = pool.map(outputs_of, machines, (first, torch.float16))
     torch.testing.assert_close(one, module(X), atol=0.03, rtol=0)
     assert one.equal(other)
+
+
+def test_machines_of_other_precisions_exchange_their_sums():
+    link = Link(is_up=True)
+    machines = two_machines(link)
+
+    def loss_of(machine):
+        with torch.autocast("cpu", enabled=machine.number == 1):
+            loss = F.cross_entropy(machine.call(machine.models[0], X), Y)
+        machine.backward(loss)
+        return loss.item()
+
+    with ThreadPoolExecutor(2) as pool:
+        one, other = pool.map(loss_of, machines)
+    assert one == other
+    assert [(each.repeats, each.notes.traffic.waits) for each in machines] == [(0, 0)] * 2
 
 
 def test_the_parts_of_a_compiled_mean_are_weighted_by_its_divisor():
@@ -200,6 +163,25 @@ def test_the_parts_of_a_compiled_mean_are_weighted_by_its_divisor():
     torch.compiler.reset()
     module.compile(backend="aot_eager")
     assert survivor.call(module, X, Y)[1].item() == pytest.approx(expected)
+
+
+class WithLateTerm(nn.Linear):
+    is_late = False
+
+    def forward(self, x):
+        out = super().forward(x)
+        loss = out.square().sum()
+        return loss + (out @ out.T).logsumexp(1).sum() if self.is_late else loss
+
+
+def test_a_late_term_is_noticed_in_a_compiled_loss():
+    module = WithLateTerm(5, 3)
+    layouts = {WithLateTerm: check_call(module, module, Arguments((X,), {}))}
+    machine = new_machine(0, Link(is_up=False), layouts)
+    torch.compiler.reset()
+    module.compile(backend="aot_eager")
+    for module.is_late in False, True:
+        assert machine.call(module, X).item() == pytest.approx(module.forward(X).item())
 
 
 class Narrows(nn.Linear):
@@ -214,7 +196,9 @@ def test_parts_of_unequal_width_give_the_whole_calls_output() -> None:
     x = X.index_fill(0, torch.tensor(4), 10)
     link = Link(is_up=True)
     with ThreadPoolExecutor(2) as pool:
-        calls = [pool.submit(Machine(n, link, layouts).call, copy.deepcopy(model), x) for n in ROWS]
+        calls = [
+            pool.submit(new_machine(n, link, layouts).call, copy.deepcopy(model), x) for n in ROWS
+        ]
     for call in calls:
         torch.testing.assert_close(call.result(), model(x))
 
@@ -222,11 +206,12 @@ def test_parts_of_unequal_width_give_the_whole_calls_output() -> None:
 def test_a_kept_loss_holds_no_tensor_of_its_batch() -> None:
     model = nn.Linear(5, 5)
     layouts = {nn.Linear: check_call(model, model, Arguments((X,), {}))}
-    machine = Machine(0, Link(is_up=False), layouts)
+    machine = new_machine(0, Link(is_up=False), layouts)
     batch = X.clone()
     reference = weakref.ref(batch)
     loss = machine.call(model, batch).square().mean()
-    loss.backward()
-    del batch, machine
+    machine.backward(loss)
+    machine.exchange_ends()
+    del batch
     gc.collect()
     assert (loss.grad_fn is not None, reference()) == (True, None)

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from thinwire.base.private_apis.module_calls import AroundCall
 from thinwire.base.private_apis.torch import eagerly
 from thinwire.script.join_mode.split.at_model.check import Kind, NotAdditive, check_call
+from thinwire.script.join_mode.split.at_model.checks import CallChecks
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 
 ROWS = 12
@@ -99,6 +100,7 @@ def test_independent_rows_pass_without_a_trace(head, kinds):
             lambda m, h, y: h.square().mean() + 0.0 * (h.sum(0) ** 2).mean(),
             "gradients of its parts",
         ),
+        (lambda m, h, y: h + y.add_(1)[:, None], "writes to its arguments"),
         (counting, "keeps `counts`"),
         (storing, "keeps `features`"),
     ],
@@ -265,3 +267,52 @@ def test_a_call_that_leaves_something_of_its_rows_is_not_split(place) -> None:
     with pytest.raises(NotAdditive, match="keeps"):
         check_call(model, model, Arguments((torch.randn(9, 5),), {}))
     assert list(model.notes) == ["layers"]
+
+
+def test_a_hook_that_only_computes_is_a_part_of_the_model():
+    model = Model(lambda m, h, y: h)
+    scale = 0.5
+    model.body.register_forward_hook(lambda module, inputs, output: scale * torch.tanh(output))
+    with pytest.warns(FutureWarning):
+        nn.utils.weight_norm(model.body[0])
+    assert kinds_of(model) == [Kind.ROWS]
+
+
+def test_a_hook_that_records_is_not_called_by_the_check():
+    model = Model(lambda m, h, y: h)
+    sizes = []
+    model.body.register_forward_hook(lambda module, inputs, output: sizes.append(len(output)))
+    with pytest.raises(NotAdditive, match="forward hook"):
+        kinds_of(model)
+    assert sizes == []
+
+
+def test_a_call_is_whole_while_it_has_a_hook_that_was_added_later():
+    model = nn.Linear(3, 2)
+    checks = CallChecks()
+    arguments = Arguments((torch.randn(ROWS, 3),), {})
+    assert checks.layout_of(model, model, arguments) is not None
+    with model.register_forward_hook(lambda *call: print(call)):
+        assert checks.layout_of(model, model, arguments) is None
+    assert checks.layout_of(model, model, arguments) is not None
+
+
+class Detector(nn.Conv2d):
+    def forward(self, images, targets, weights):
+        pooled = torch.stack([super(Detector, self).forward(each).mean((1, 2)) for each in images])
+        centers = torch.stack([target["boxes"].mean(0) for target in targets])
+        return {"boxes": ((pooled - centers) * torch.tensor(weights)[:, None]).square().mean()}
+
+
+def test_lists_with_an_item_for_each_sample_are_rows():
+    torch.manual_seed(0)
+    images = [torch.randn(3, 5 + n, 7) for n in range(6)]
+    targets = tuple({"boxes": torch.randn(1 + n % 3, 4), "name": str(n)} for n in range(6))
+    model = Detector(3, 4, 3)
+    arguments = Arguments((images, targets), {"weights": [1.0, 2.0] * 3})
+    assert (arguments.rows, check_call(model, model, arguments).kinds) == (6, [Kind.MEAN])
+
+
+def test_a_list_of_batches_has_their_rows():
+    crops = [torch.randn(ROWS, 2 + n) for n in range(5)]
+    assert Arguments((crops,), {}).cut == [*range(5)]

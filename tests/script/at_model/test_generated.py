@@ -8,7 +8,13 @@ import pytest
 import torch
 
 from tests.helpers import forked
-from tests.script.at_model.generated import COUPLINGS, OWN_TERMS, Script, script_of
+from tests.script.at_model.generated import (
+    COUPLINGS,
+    OWN_TERMS,
+    Script,
+    script_of,
+    with_random_names,
+)
 from tests.script.test_oracle import figures_in
 from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
 
@@ -18,7 +24,7 @@ TOLERANCE = 0.005
 
 def splits(script: Script, run) -> bool:  # noqa: F811
     """Compares two machines with one, and returns whether they have shared the last epoch."""
-    Path("train.py").write_text(script.text)
+    Path("train.py").write_text(with_random_names(script.text, script.seed))
     run.command = lambda name: [*forked.script(ranks=script.ranks), "train.py", name]
     options = "--speed 1 --min-bits 16"
     outputs, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
@@ -42,13 +48,13 @@ def test_a_script_is_split_unless_its_model_couples_the_samples(seed, run, recor
     assert is_split or script.inside, script
 
 
-def test_a_loader_that_proves_late_to_train_has_its_loss_checked(run):  # noqa: F811
+def test_a_loader_that_proves_late_to_train_gives_whole_batches(run):  # noqa: F811
     assert splits(Script(seed=1, source="an iterator", coupling="negatives"), run)
 
 
 @pytest.mark.in_ci("a late term", "mixed samples")
 @pytest.mark.parametrize("coupling", COUPLINGS)
-def test_a_coupling_is_found_in_a_loop_that_keeps_nothing(coupling, run):  # noqa: F811
+def test_a_loss_may_couple_the_samples(coupling, run):  # noqa: F811
     assert splits(Script(coupling=coupling), run)
 
 

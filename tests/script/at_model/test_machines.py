@@ -11,7 +11,7 @@ from tests.helpers import forked
 from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
 
 pytestmark = pytest.mark.network
-AT_MODEL = r"split the \d+ rows of each call of the model\. .* since line \d+ of \S*train.py"
+AT_MODEL = r"split the \d+ rows of each call of the model"
 
 
 @pytest.fixture
@@ -62,20 +62,27 @@ def test_a_batch_that_one_machine_skips_leaves_one_model(looking):
     assert looking.distance(0, 1) < 0.2
 
 
-@pytest.mark.parametrize(
-    ("option", "warning"), [("", "whole-steps"), ("--batch split", "inexact-split")]
-)
-def test_a_loop_sees_parts_only_if_the_user_accepts_that(looking, option, warning):
+@pytest.mark.parametrize("option", ["", "--batch split"])
+def test_a_loop_sees_parts_only_if_the_user_accepts_that(looking, option):
     script = Path("train.py")
-    hook = "model[0].register_forward_hook(lambda *_: None)\nlooks ="
+    hook = "seen = []\nmodel[0].register_forward_hook(lambda *_: seen.append(0))\nlooks ="
     script.write_text(script.read_text().replace("looks =", hook))
     looking.style = "logs_a_norm"
     looking.steps = 6
     outputs, logs = looking.together(f"--speed 1 {option}", f"--speed 1 {option}")
-    assert warning in warnings_in(logs), logs
-    assert re.search(r"line \d+ of \S*train.py passes on", " ".join(logs[0].split())), logs
+    assert warnings_in(logs) == (set() if option else {"whole-steps"}), logs
+    line = "cover only this machine's part" if option else "pass --batch split"
+    assert line in " ".join(logs[0].split()), logs
     assert re.findall(r"computed (\d+)", outputs[0])[-1] == ("12" if option else "24")
     assert looking.distance(0) < 0.02
+
+
+def test_a_machine_without_the_first_ones_way_is_refused(looking):
+    first = looking.listen("--machines 2 --batch split")
+    second = looking.join("")
+    assert "--batch split" in second.communicate(timeout=120)[1]
+    assert second.returncode
+    kill_group(first.pid)
 
 
 DETECTOR = """
@@ -86,16 +93,10 @@ from torch import nn
 class Detector(nn.Linear):
     def forward(self, batch):
         scores = super().forward(batch["images"])
-        if sys.argv[1] == "centered":
-            scores = scores - scores.mean(0)
-        if "owners" not in batch:
-            return (scores - 1).square().mean(0)
         targets = torch.zeros_like(scores).index_add(0, batch["owners"], batch["objects"])
         return (scores - targets).square().mean(0)
 
 def collate(images):
-    if sys.argv[1] == "centered":
-        return {"images": torch.stack(images)}
     owners = torch.arange(len(images)).repeat_interleave(2)
     images = torch.stack(images)
     return {"owners": owners, "objects": images[owners, :3], "images": images}
@@ -113,15 +114,13 @@ torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
 """
 
 
-@pytest.mark.in_ci("labels")
-@pytest.mark.parametrize("style", ["labels", "centered"])
-def test_labels_without_a_row_for_each_sample_are_no_coupling(run, style):  # noqa: F811
-    warnings = {"whole-steps"} if style == "centered" else set()
+@pytest.mark.in_ci("--batch split")
+@pytest.mark.parametrize("option", ["", "--batch split"])
+def test_a_model_without_rows_needs_the_split_in_the_loader(run, option):  # noqa: F811
     Path("train.py").write_text(DETECTOR)
-    run.style = style
-    _, logs = ended(run.listen("--machines 2 --speed 1"), run.join("--speed 1"))
-    assert warnings_in(logs[:1]) == warnings, logs
-    assert ("split the 16 samples" in logs[0]) == (not warnings), logs
+    run.style = "labels"
+    _, logs = ended(run.listen(f"--machines 2 --speed 1 {option}"), run.join(f"--speed 1 {option}"))
+    assert ("split the 16 samples" if option else "pass --batch split") in logs[0], logs
     assert run.distance(0) < 0.01
 
 
@@ -185,7 +184,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.in_ci("mixup", "mixup_stream", "flag")
+@pytest.mark.in_ci("mixup_stream")
 @pytest.mark.parametrize(
     "style", ["plain", "mixup", "mixup_worker", "mixup_stream", "mixup_stream_worker", "flag"]
 )
@@ -195,7 +194,7 @@ def test_a_coupling_outside_the_loop_gives_the_model_of_one_machine(run, style):
     options = "--speed 1 --min-bits 16"
     _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
     assert warnings_in(logs) == set(), logs
-    assert ("split the 16 samples" if style == "plain" else "16 rows of each call") in logs[0], logs
+    assert "16 rows of each call" in logs[0], logs
     assert run.distance(0, 1) < 0.002
 
 
@@ -283,42 +282,75 @@ if __name__ == "__main__":
                 optimizer = torch.optim.SGD(model.parameters(), 0.05)
             train(loss_of, optimizer)
     if "loop" in style:
-        train(classes if "alike" in style else pairs, optimizer)
+        train(pairs, optimizer)
     torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
 """
 
 
-AT_MODEL_LATER = [
+LATER = [
     "loop", "loop_worker", "loop_window_leftover", "function", "optimizer", "twice", "twice_worker",
-    "twice_third", "short",
+    "twice_third", "short", "nested", "setattr",
 ]  # fmt: skip
-ALIKE = ["loop_alike_window_worker", "nested_alike"]
 
 
-@pytest.mark.in_ci("function", "twice_third", "short", "nested_alike")
-@pytest.mark.parametrize("style", [*AT_MODEL_LATER, *ALIKE])
-def test_a_later_stage_is_checked_before_its_parts_count(run, style):  # noqa: F811
+@pytest.mark.in_ci("twice_third", "short", "nested", "setattr")
+@pytest.mark.parametrize("style", LATER)
+def test_a_loss_may_change_at_any_time(run, style):  # noqa: F811
     Path("train.py").write_text(STAGES)
     run.style = style
     options = "--speed 1 --min-bits 16"
     _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
     assert warnings_in(logs) == set(), logs
-    assert ("16 rows of each call" in logs[0]) == ("alike" not in style), logs
+    assert "16 rows of each call" in logs[0], logs
     assert run.distance(0, 1) < 0.002
 
 
-@pytest.mark.in_ci("")
-@pytest.mark.parametrize("option", ["", "--batch split"])
-def test_a_loss_that_nothing_foretells_stops_the_run_unless_accepted(run, option):  # noqa: F811
-    Path("train.py").write_text(STAGES)
-    run.style = "setattr"
-    started = [run.listen(f"--machines 2 --speed 1 {option}"), run.join(f"--speed 1 {option}")]
-    for machine in started:
-        log = " ".join(machine.communicate(timeout=120)[1].split())
-        assert (machine.returncode == 0) == bool(option), log
-        assert re.search(r"line \d+ of \S*train.py compares the samples", log), log
-        assert ("Compute every term from the first step on" in log) != bool(option), log
-    assert Path("machine-0.pt").exists() == bool(option)
+COSTS = """
+import os, sys, time
+import torch
+from torch import nn
+
+class Samples(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        time.sleep(0.005 * (style == "loader"))
+        noise = int.from_bytes(os.urandom(1)) / 256 if style == "noise" and index >= 32 else 0
+        return self.tensors[0][index] + noise
+
+style = sys.argv[1]
+torch.manual_seed(0)
+model = nn.Linear(2, 2)
+first = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+loss_of = lambda out: out[:, 0].square().mean()
+if style == "compiled":
+    loss_of = torch.compile(loss_of, backend="aot_eager", fullgraph=True)
+for x in torch.utils.data.DataLoader(Samples(torch.randn(16 * 30, 2, 2)), 16):
+    optimizer.zero_grad()
+    loss_of(model(x)).backward()
+    optimizer.step()
+torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+"""
+
+
+@pytest.mark.parametrize(
+    ("style", "cause"), [("loader", "loads the whole batch"), ("noise", "get different batches")]
+)
+def test_the_log_says_once_why_the_split_gains_little(run, style, cause):  # noqa: F811
+    Path("train.py").write_text(COSTS)
+    run.style = style
+    _, logs = ended(run.listen("--machines 2 --sync gradients"), run.join("--sync gradients"))
+    (line,) = re.findall(r"gains little.*", logs[0])
+    assert cause in line
+    assert "--batch split" in line
+
+
+def test_a_compiled_loss_gets_plain_outputs(run):  # noqa: F811
+    Path("train.py").write_text(COSTS)
+    run.style = "compiled"
+    options = "--sync gradients --min-bits 16"
+    _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert "16 rows of each call" in logs[0], logs
+    assert run.distance(0, 1) < 0.002
 
 
 LIGHTNING = """
@@ -363,7 +395,7 @@ LINES = {
 
 
 OUTCOMES = {
-    "plain": "split the 16 samples",
+    "plain": "16 rows of each call",
     "hits": "16 rows of each call",
     "pairs": "16 rows of each call",
     "centered": "[whole-steps]",

@@ -20,11 +20,13 @@ def generator(monkeypatch):
 
 
 def second_machine(swap):
-    return CallPeers(SimpleNamespace(machine=1), SimpleNamespace(swap=swap), is_trial=False)
+    other_parts = SimpleNamespace(post=lambda note: lambda: swap(note))
+    peers = CallPeers(SimpleNamespace(machine=1), other_parts, is_trial=False)
+    peers.call_begins(GPU)
+    return peers
 
 
 def test_a_late_machine_adopts_a_generator_that_has_moved_only_on_the_gpu(generator):
-    late_checksums = checksums_on(GPU)
     late_state = generator.get_state()
     torch.rand(1, generator=generator)
     checksums = checksums_on(GPU)
@@ -32,10 +34,10 @@ def test_a_late_machine_adopts_a_generator_that_has_moved_only_on_the_gpu(genera
     noise = torch.rand(1, generator=generator)
     generator.set_state(late_state)
     peers = second_machine(lambda note: {0: states})
-    peers.compare_generators({0: checksums, 1: late_checksums}, GPU)
+    peers.compare_generators({0: checksums})
     assert torch.rand(1, generator=generator) == noise
 
 
 def test_a_machine_without_a_gpu_causes_no_exchange_of_states(generator):
     peers = second_machine(lambda note: pytest.fail("the states were exchanged"))
-    peers.compare_generators({0: checksums_on(torch.device("cpu")), 1: checksums_on(GPU)}, GPU)
+    peers.compare_generators({0: checksums_on(torch.device("cpu"))})

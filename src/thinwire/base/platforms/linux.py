@@ -9,8 +9,9 @@ import socket
 import stat
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 IS_PRESENT = sys.platform == "linux"
@@ -39,6 +40,26 @@ def is_bare_metal() -> bool:
             if line.startswith("flags"):
                 return "hypervisor" not in line.split()
     return False
+
+
+def libraries_that_link_to(symbol: str) -> Iterator[Path]:
+    """Yields the loaded libraries that have a symbol, or link to a library that has it."""
+    if sys.platform == "linux":
+        lines = Path("/proc/self/maps").read_text(errors="surrogateescape").splitlines()
+        for path in {line.split(maxsplit=5)[-1] for line in lines if ".so" in line}:
+            with suppress(OSError):
+                if hasattr(ctypes.CDLL(path, os.RTLD_NOLOAD), symbol):
+                    yield Path(path)
+
+
+@cache
+def _sbrk() -> Callable[[int], int]:
+    return ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_ssize_t)(("sbrk", ctypes.CDLL(None)))
+
+
+def end_of_heap() -> int:
+    """Returns the address at which the main thread's heap ends, without a system call."""
+    return _sbrk()(0) if IS_PRESENT else 0
 
 
 def boot_id() -> str:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch._C._dynamo.eval_frame import get_eval_frame_callback, set_eval_frame
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from thinwire.base.private_apis.torch import TORCH, BeforeCall, is_forced_eager, never_compiled
 
@@ -22,15 +22,17 @@ CallWrapper = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
 _READING_TAGS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 
 
-def flatten(value: Any) -> tuple[list[Any], Any]:
+def flatten(value: Any, is_leaf: Callable[[Any], bool] | None = None) -> tuple[list[Any], Any]:
     """Returns the leaves of nested containers, and their structure."""
-    leaves, structure = tree_flatten(value)
+    if value is None or isinstance(value, Tensor):  # Most are, and torch takes long to see it.
+        return [value], None
+    leaves, structure = tree_flatten(value, is_leaf)
     return leaves, structure
 
 
 def unflatten(leaves: Iterable[Any], structure: Any) -> Any:
     """Inverts `flatten`."""
-    return tree_unflatten(leaves, structure)
+    return next(iter(leaves)) if structure is None else tree_unflatten(leaves, structure)
 
 
 def forward_hooks(module: nn.Module) -> list[Call]:
@@ -69,71 +71,6 @@ def _call_with_compiler(compiler: Any, call: Call, /, *args: Any, **kwargs: Any)
         return call(*args, **kwargs)
     finally:
         set_eval_frame(suspended)
-
-
-class Deferred(Tensor):
-    """A tensor whose values a function provides when an operation first needs them.
-
-    Its shape, its dtype and its place in the autograd graph are known from the start.
-
-    Attributes:
-        source: whatever its creator wants to know about it later.
-    """
-
-    source: Any
-    _provide: Callable[[], Tensor] | None
-    _content: Tensor
-    _dispatch_keys: tuple[Any, Any]
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
-
-    @staticmethod
-    def __new__(cls, template: Tensor, rows: int, provide: Callable[[], Tensor]) -> Deferred:
-        """Returns a tensor like `template`, except that its first dimension has size `rows`."""
-        shape = (rows, *template.shape[1:])
-        tensor: Deferred = Tensor._make_wrapper_subclass(
-            cls, shape, dtype=template.dtype, device=template.device
-        )
-        tensor._provide = provide
-        tensor._dispatch_keys = (
-            torch._C._dispatch_tls_local_include_set(),
-            torch._C._dispatch_tls_local_exclude_set(),
-        )
-        return tensor
-
-    def filled(self) -> Tensor:
-        """Returns the values, without a graph."""
-        if self._provide is not None:
-            # The operation that needs the values has switched off parts of torch.
-            with torch._C._ForceDispatchKeyGuard(*self._dispatch_keys), torch.no_grad():
-                self._content = self._provide()
-            self._provide = None
-        return self._content
-
-    @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        """Runs an operation on the values."""
-        args, kwargs = tree_map_only(Deferred, Deferred.filled, (args, kwargs or {}))
-        return func(*args, **kwargs)
-
-    # These read a tensor's memory without an operation.
-
-    def data_ptr(self) -> int:
-        """Returns the address of the values."""
-        return self.filled().data_ptr()
-
-    def tolist(self) -> Any:
-        """Returns the values as lists."""
-        return self.filled().tolist()
-
-    def numpy(self, *, force: bool = False) -> Any:
-        """Returns the values as an array."""
-        return self.filled().numpy(force=force)
-
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
-        return repr(self.clone())
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.filled().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
 
 class WriteLog(TorchDispatchMode):

@@ -15,7 +15,7 @@ from multiprocessing import get_start_method
 from multiprocessing.process import BaseProcess
 from operator import attrgetter, is_, not_, setitem
 from types import FrameType, MethodType
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 from weakref import ref
 
 import torch
@@ -724,34 +724,17 @@ class _RawBatches(Iterator[Any]):
         self._iterator, self._take = ref(iterator), take  # Its workers end when it is dropped.
 
     def __next__(self) -> Any:
-        iterator: Any = self._iterator()
-        batch = self._take(iterator)
-        if not isinstance(batch, _Faulted):
-            return batch
-        iterator._thinwire_stream.collate_has_fault(batch.fault)
-        return batch.batch
-
-
-class _Faulted(NamedTuple):
-    """A stream's batch, and what a check has found in its collate function."""
-
-    batch: Any
-    fault: str
+        return self._take(self._iterator())
 
 
 class _Selected(list[Any]):
-    """The indices of a stream's batch, with functions that select its samples and check them."""
+    """The indices of a stream's batch, with a function that selects its samples."""
 
-    select: Callable[[int], list[int]] | None
-    check: Callable[[Any, list[Any]], str] | None
+    select: Callable[[int], list[int]]
 
     def collate(self, collate_fn: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
         """Returns the batch of the selected samples."""
-        fault = self.check(collate_fn, samples) if self.check else ""
-        if self.select:
-            samples = [samples[n] for n in self.select(len(samples))]
-        batch = collate_fn(samples)
-        return _Faulted(batch, fault) if fault else batch
+        return collate_fn([samples[n] for n in self.select(len(samples))])
 
 
 def around_new_workers(context: Callable[[], AbstractContextManager[None]]) -> None:
@@ -810,12 +793,11 @@ def cut_streams() -> None:
     def next_selected(self: Any) -> Any:
         indices = next_index(self)
         begun = getattr(self, "_thinwire_stream", None)
-        if begun is None or not indices:
+        if begun is None or not indices or (select := begun.selection(len(indices))) is None:
             return indices
         selected = _Selected(indices)
-        selected.select = begun.selection(len(indices))
-        selected.check = begun.collate_check()
-        return selected if selected.select or selected.check else indices
+        selected.select = select
+        return selected
 
     def fetch_selected(self: Any, indices: Any) -> Any:
         if not isinstance(indices, _Selected):

@@ -52,7 +52,7 @@ class JoinOptions:
             user did not set it.
         restarts: whether the launcher restarts a command that fails or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
-        accepts_parts: whether the user has asked for split steps, even if they are not exact.
+        accepts_parts: whether the user has asked for the split in the loader.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         min_bits: the fewest bits per gradient element that the user allows; None if not given.
         numbering: "user" if `--machine` or Slurm numbers the machines. Otherwise the run does so:
@@ -383,5 +383,5 @@ def _check_sync(join_options: JoinOptions, script: ScriptOptions) -> None:
         )
     if join_options.batch == "keep":
         raise ConfigError(
-            "--sync gradients needs split steps: give --batch split, and no --own-data"
+            "--sync gradients needs split steps: leave out --batch keep and --own-data"
         )

@@ -62,6 +62,8 @@ def _join_options(request: RunRequest, has_invitation: bool) -> JoinOptions:
         has_invitation=has_invitation,
         machines=request.machines,
     )
+    needs_split = request.sync == "gradients" and not request.own_data
+    default_batch = "split" if needs_split else options.batch
     return replace(
         options,
         speed=request.speed,
@@ -69,7 +71,7 @@ def _join_options(request: RunRequest, has_invitation: bool) -> JoinOptions:
         is_fresh=request.fresh,
         continues=request.continues,
         has_hosts=bool(request.hosts.names),
-        batch=options.batch if request.batch is None else request.batch,
+        batch=default_batch if request.batch is None else request.batch,
         accepts_parts=request.batch == "split",
         sync=request.sync,
         min_bits=request.min_bits,

@@ -68,14 +68,26 @@ def forecast_run(trials: Sequence[TrialResult], link: Link) -> RunForecast:
         bits = costs.best_bits()
         waiting = costs.link.latency + costs.transfer(bits) - costs.hidden(bits)
         compressing = coding[bits]
-    seconds = computing + waiting + compressing
+    gathering = 0.0 if local_trial.why_local else _gathering(local_trial, len(active), link)
+    seconds = computing + waiting + compressing + gathering
     unshared = "batch size" if len(active) < len(trials) else "fixed costs"
-    losses = {"link": waiting, "compression": compressing, unshared: computing - ideal}
+    losses = {
+        "link": waiting,
+        "compression": compressing,
+        "outputs": gathering,
+        unshared: computing - ideal,
+    }
     bottleneck = max(losses, key=losses.__getitem__)
     if losses[bottleneck] <= SMALL_LOSS * seconds:
         bottleneck = "none"
     whole = local_trial.whole_seconds
     return RunForecast(whole / seconds, bits, bottleneck, whole / local_seconds)
+
+
+def _gathering(trial: TrialResult, machines: int, link: Link) -> float:
+    """Returns the seconds in which a machine receives the other machines' rows of the outputs."""
+    size = round(trial.output_bytes * (machines - 1) / machines)
+    return link.seconds(size) + trial.output_waits * link.latency
 
 
 def _step_costs(job: Job, local_trial: TrialResult, coding: dict[float, float]) -> StepCosts:

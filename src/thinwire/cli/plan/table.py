@@ -31,10 +31,13 @@ FASTER_LINK = f": a second one at {USUAL_LINK} would not speed it up"
 BOTTLENECKS = {
     "link": "the machines wait for each other's gradients",
     "compression": "a step is too short for the work of packing and unpacking its gradient",
+    "outputs": "the script needs the model's outputs whole, so they cross the link",
     "fixed costs": "part of a step, such as the optimizer, does not shrink with its samples. A "
     "larger batch gains more",
     "batch size": "a step is too small for all machines to get a part",
 }
+type Forecasts = dict[str, dict[str, RunForecast]]
+"""The forecasts by their machines, and then by their link."""
 
 
 def plan_command(
@@ -49,34 +52,68 @@ def plan_command(
         json: a file to which the plan is also written.
     """
     show_log()
-    local_trial, host_trials = measure_command(command, hosts, allows_writes)
+    local_trial, host_trials, in_loader = measure_command(command, hosts, allows_writes)
     rows = _facts(local_trial)
-    forecasts: dict[str, dict[str, RunForecast]] = {}
-    if not local_trial.why_alone:
-        forecasts = (
-            _of_hosts(local_trial, host_trials) if host_trials else _of_equal_machines(local_trial)
-        )
+    forecasts = _forecasts(local_trial, host_trials)
+    loader_forecasts: Forecasts = {}
+    if in_loader is not None:
+        scaled_hosts = [_with_parts_of(in_loader, host) for host in host_trials]
+        loader_forecasts = _if_faster(_forecasts(in_loader, scaled_hosts), forecasts)
     for host in host_trials:
         speed = f"{format_rate(host.bandwidth)} and {format_seconds(host.round_trip)}"
         step = format_seconds(host.result.whole_seconds)
         rows[host.name] = f"{step} per step; {speed} over SSH; {_memory(host.result)}"
     if json is not None:
-        results = [
-            {"machines": machines, "link": link, **forecast._asdict()}
-            for machines, row in forecasts.items()
-            for link, forecast in row.items()
-        ]
-        write_json(json, {**document("plan", None, results), "trial": local_trial._asdict()})
+        plan = document("plan", None, _as_rows(forecasts))
+        other_way = _as_rows(loader_forecasts)
+        write_json(json, {**plan, "trial": local_trial._asdict(), "with_batch_split": other_way})
     _show_rows(rows)
     if forecasts:
+        echo("\nExpected speedup over this machine, with the gradients' width and bottleneck:\n")
         _show_table(forecasts)
     _recommend(forecasts, command, hosts)
+    if loader_forecasts:
+        echo("\nWith --batch split, the script sees only its machine's part of each batch:\n")
+        _show_table(loader_forecasts)
+        _recommend(loader_forecasts, command, hosts, "--batch", "split")
+
+
+def _forecasts(local_trial: TrialResult, host_trials: Sequence[MeasuredHost]) -> Forecasts:
+    if local_trial.why_alone:
+        return {}
+    return _of_hosts(local_trial, host_trials) if host_trials else _of_equal_machines(local_trial)
+
+
+def _with_parts_of(trial: TrialResult, host: MeasuredHost) -> MeasuredHost:
+    """Returns a host whose steps shrink as those of a local trial do."""
+    slowdown = host.result.whole_seconds / trial.whole_seconds
+    parts = [(fraction, slowdown * seconds) for fraction, seconds in trial.parts]
+    return host._replace(result=trial._replace(parts=parts))
+
+
+def _if_faster(forecasts: Forecasts, others: Forecasts) -> Forecasts:
+    """Returns some forecasts if any of them beats its counterpart, and otherwise none."""
+    for machines, row in forecasts.items():
+        for link, forecast in row.items():
+            usual = others[machines][link].speedup if others else 1.0
+            if forecast.speedup >= MIN_SPEEDUP * max(1.0, usual):
+                return forecasts
+    return {}
+
+
+def _as_rows(forecasts: Forecasts) -> list[dict[str, object]]:
+    return [
+        {"machines": machines, "link": link, **forecast._asdict()}
+        for machines, row in forecasts.items()
+        for link, forecast in row.items()
+    ]
 
 
 def _recommend(
-    forecasts: dict[str, dict[str, RunForecast]],
+    forecasts: Forecasts,
     command: Sequence[str],
     hosts: HostOptions,
+    *way: str,
 ) -> None:
     """Prints a command for each kind of steps that should gain, with the hosts that help."""
     rows = [*forecasts.values()]
@@ -88,7 +125,7 @@ def _recommend(
     def run_command(speedups: list[float], *options: str) -> str:
         helpful = hosts._replace(names=hosts.names[: 1 + speedups.index(max(speedups))])
         words = helpful.words() if hosts.names else ["--hosts", "pc2"]
-        return command_line(["thinwire", "run", *words, *options, *command])
+        return command_line(["thinwire", "run", *words, *way, *options, *command])
 
     speedups = [cell.speedup if cell.bits else 0.0 for cell in cells]
     if max(speedups, default=0.0) >= MIN_SPEEDUP:
@@ -96,12 +133,12 @@ def _recommend(
     else:
         echo(f"\nTrain this job on one machine{'' if hosts.names or not rows else FASTER_LINK}.")
     local_speedups = [cell.local_speedup for cell in cells]
-    if max(local_speedups, default=0.0) >= MIN_GAIN * max([1.0, *speedups]):
+    if not way and max(local_speedups, default=0.0) >= MIN_GAIN * max([1.0, *speedups]):
         echo(f"Local steps would reach {max(local_speedups):.1f}x, but give a different model:")
         echo(f"           {run_command(local_speedups, '--sync', 'updates')}")
 
 
-def _of_equal_machines(local_trial: TrialResult) -> dict[str, dict[str, RunForecast]]:
+def _of_equal_machines(local_trial: TrialResult) -> Forecasts:
     return {
         str(count): {
             name: forecast_run([local_trial] * count, link) for name, link in LINKS.items()
@@ -110,9 +147,7 @@ def _of_equal_machines(local_trial: TrialResult) -> dict[str, dict[str, RunForec
     }
 
 
-def _of_hosts(
-    local_trial: TrialResult, host_trials: Sequence[MeasuredHost]
-) -> dict[str, dict[str, RunForecast]]:
+def _of_hosts(local_trial: TrialResult, host_trials: Sequence[MeasuredHost]) -> Forecasts:
     """Returns the forecast with the first host, with the first two, and so on."""
     forecasts = {}
     for count, host in enumerate(host_trials, 1):
@@ -127,9 +162,10 @@ def _facts(trial: TrialResult) -> dict[str, str]:
     units = "samples" if trial.unit == "sample" else "micro-batches"
     split = f"yes, by the {trial.items} {units} of a step"
     if trial.why_alone:
-        split = (
-            f"no, since {trial.why_alone}. Other machines need --batch keep, which shards the data"
+        remedy = (
+            "--batch split" if trial.may_gain_in_loader else "--batch keep, which shards the data"
         )
+        split = f"no, since {trial.why_alone}. Other machines need {remedy}"
     elif trial.why_local:
         split += f". It needs --sync updates, since {trial.why_local}"
     times = [f"{format_seconds(trial.whole_seconds)} whole"]
@@ -165,14 +201,13 @@ def _show_rows(rows: dict[str, str]) -> None:
         echo(wrapper.fill(text))
 
 
-def _show_table(forecasts: dict[str, dict[str, RunForecast]]) -> None:
+def _show_table(forecasts: Forecasts) -> None:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, leading=1)
     table.add_column("machines")
     for link in next(iter(forecasts.values())):
         table.add_column(link)
     for machines, row in forecasts.items():
         table.add_row(machines, *map(_cell, row.values()))
-    echo("\nExpected speedup over this machine, with the gradients' width and bottleneck:\n")
     Console(highlight=False, markup=False).print(table)
     found = {forecast.bottleneck for row in forecasts.values() for forecast in row.values()}
     if legend := {name: text for name, text in BOTTLENECKS.items() if name in found}:

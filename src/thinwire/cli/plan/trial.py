@@ -57,9 +57,21 @@ class MeasuredHost(NamedTuple):
     round_trip: float
 
 
-def measure_command(
-    command: Sequence[str], options: HostOptions, allows_writes: bool
-) -> tuple[TrialResult, list[MeasuredHost]]:
+class Trials(NamedTuple):
+    """All trials of a command.
+
+    Args:
+        local: that on this machine.
+        hosts: those on the hosts.
+        in_loader: a second one here, with `--batch split`; None if that cannot be faster.
+    """
+
+    local: TrialResult
+    hosts: list[MeasuredHost]
+    in_loader: TrialResult | None
+
+
+def measure_command(command: Sequence[str], options: HostOptions, allows_writes: bool) -> Trials:
     """Runs trials on this machine and on all hosts at once, after timing each host's link.
 
     Raises:
@@ -78,8 +90,14 @@ def measure_command(
         links = [] if hosts is None else _start_trials(hosts, allows_writes)
         local_trial = _run_trial(copy, scratch)
         host_trials = [] if hosts is None else _await_trials(hosts, links)
+        in_loader = None
+        if local_trial.may_gain_in_loader:
+            scratch = stack.enter_context(_scratch_folder())
+            copy = PrivateCopy(command, scratch, copy.is_confined)
+            with suppress(ConfigError):  # A script may fail on a part of its batch.
+                in_loader = _run_trial(copy, scratch, "--batch", "split")
         progress.finish(TASK, f"stopped after {local_trial.steps:,} steps")
-    return local_trial, host_trials
+    return Trials(local_trial, host_trials, in_loader)
 
 
 @contextmanager
@@ -103,13 +121,13 @@ def _is_agreed() -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-def _run_trial(copy: PrivateCopy, scratch: Path) -> TrialResult:
+def _run_trial(copy: PrivateCopy, scratch: Path, *options: str) -> TrialResult:
     result_file = scratch / "result"
     log_file = scratch / "log"
     # Only a launcher lets a script split its steps. This one is private, and stores nothing.
     place = ["--listen", f"127.0.0.1:{_free_port()}", "--join", str(scratch / "run")]
     words = copy.wrapping(
-        [sys.executable, "-m", "thinwire.cli", "run", *place, "--", *copy.command]
+        [sys.executable, "-m", "thinwire.cli", "run", *place, *options, "--", *copy.command]
     )
     variables = without_trackers({**os.environ, **copy.variables}, scratch)
     variables[VARIABLE] = str(result_file)

@@ -34,6 +34,9 @@ class TrialResult(NamedTuple):
         needed_bytes, free_bytes: the memory that thinwire adds on that device, and what is free.
         failure: why nothing could be measured; otherwise "".
         min_bits: the fewest bits that the job has tolerated.
+        output_bytes: the bytes of the model's outputs that a split step gathers.
+        output_waits: how often it waits for them.
+        may_gain_in_loader: whether `--batch split` may be faster.
     """
 
     parameters: int = 0
@@ -52,6 +55,9 @@ class TrialResult(NamedTuple):
     free_bytes: int = 0
     failure: str = ""
     min_bits: float = 4
+    output_bytes: float = 0
+    output_waits: float = 0
+    may_gain_in_loader: bool = False
 
     @property
     def text(self) -> str:

@@ -21,6 +21,7 @@ from thinwire.base.command import ON_ROUNDS
 from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
+from thinwire.base.private_apis.deferred import is_unknown
 from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.coordination.machine.trial import TrialResult
@@ -132,9 +133,10 @@ class JoinedWorld(World):
         self.gradients = GradientWatch(self.optimizer_registry)
         self.stepping: Stepping | None = None
         self._trial: Trial | None = None
-        if data.splitter.policy.is_trial and launcher_channel() is not None:
+        if data.policy.is_trial and launcher_channel() is not None:
             self._trial = Trial(data, self._with_reasons, lambda: self.session)
         self._optimizers = 0
+        self._unreported_loss: Tensor | None = None
         self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
@@ -147,7 +149,7 @@ class JoinedWorld(World):
         if self.stepping is None:
             registry = self.optimizer_registry
             kind = find_kind(registry, optimizer, number, why_unsupported)
-            self._data.splitter.policy.settle_kind(kind.is_local)
+            self._data.policy.settle_kind(kind.is_local)
             if kind.is_local:
                 self.stepping = LocalStepping(
                     registry, self.wrappers, self._train_mode, kind.reason
@@ -183,10 +185,9 @@ class JoinedWorld(World):
                 self._activity.models.clear()
 
     def _watch_calls(self, models: Sequence[nn.Module]) -> None:
-        splitter = self._data.splitter
-        if self._data.division.wants_split and splitter.policy.can_split_at_model:
+        if self._data.division.wants_split:
             inner = (m.module if isinstance(m, Wrapper) else m for m in models)
-            splitter.at_model.watch(inner, self.optimizer_registry.script_steps)
+            self._data.splitter.watch_models(inner, self.optimizer_registry.script_steps)
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
@@ -253,8 +254,18 @@ class JoinedWorld(World):
         self._activity.on_backward()
         if self._data.division.splits_steps:
             self._data.splitter.backward_begins(losses)
-        if self._reporter is not None:
+        if is_unknown(losses):
+            self._unreported_loss = losses
+        elif self._reporter is not None:
             self._reporter.backward_begins(losses)
+
+    def _pass_ends(self) -> None:
+        """Tells the splitter of a pass's end, and reports a loss that is known only now."""
+        if self._data.division.splits_steps:
+            self._data.splitter.backward_ended()
+        if self._unreported_loss is not None and self._reporter is not None:
+            self._reporter.backward_begins(self._unreported_loss)
+        self._unreported_loss = None
 
     def grad_is_called(self, call: Callable[[], Any], loss: Tensor, inputs: list[Tensor]) -> Any:
         """Runs a call of `torch.autograd.grad`, as a backward pass if its inputs are weights."""
@@ -264,14 +275,13 @@ class JoinedWorld(World):
         self._look_at(loss)
         self.gradients.pass_begins()
         results = call()
-        self._data.splitter.backward_ended()
+        self._pass_ends()
         self.gradients.grad_results.add(inputs, results, self._activity.counts.fetches)
         return results
 
     def backward_ended(self) -> None:
         """Runs after each backward pass, so synchronous steps can average a complete gradient."""
-        if self._data.division.splits_steps:
-            self._data.splitter.backward_ended()
+        self._pass_ends()
         if self.optimizer_registry.new:
             self.gradients.backward_ended()
         if self.stepping is not None:
@@ -280,7 +290,7 @@ class JoinedWorld(World):
     def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
         """Runs before the script clips or unscales the gradients of these tensors."""
         # A loop may clip after each micro-batch, and their number differs between machines.
-        if not self.gradients.may_average or self._data.splitter.windows.window.passes_left:
+        if not self.gradients.may_average or self._data.splitter.passes_left:
             return
         is_waiting = self.stepping is not None and self.stepping.has_own_gradients()
         if not (is_waiting or self.optimizer_registry.new):
@@ -299,7 +309,7 @@ class JoinedWorld(World):
         follower = self.follower
         if optimizer in follower.plain or follower.rounds or innermost(optimizer) is not optimizer:
             return False
-        if self._data.splitter.policy.takes_local_steps or self._why_unsupported(optimizer, []):
+        if self._data.policy.takes_local_steps or self._why_unsupported(optimizer, []):
             return False
         params = set(map(id, params_of(optimizer)))
         others = (other for other in self.optimizer_registry.new if other is not optimizer)
@@ -408,7 +418,7 @@ class JoinedWorld(World):
         """Lets the first machine train alone, or raises if the machines must shard the data."""
         data = self._data
         channel = launcher_channel()
-        if data.splitter.policy.may_shard or (data.machine and channel is None):
+        if data.policy.may_shard or (data.machine and channel is None):
             raise ConfigError(reason)
         if not data.is_elastic:  # The other machines wait for this one's shape.
             data.division.shapes()
@@ -420,7 +430,7 @@ class JoinedWorld(World):
         if self._trial is not None:
             end_trial(TrialResult(failure=f"no other machine can share the steps: {reason}"))
         self._is_unshared = True
-        data.splitter.choice.trains_alone()
+        data.choice.trains_alone()
         if is_first_rank():
             warn_once("whole-steps", TRAINS_ALONE % reason)
 
@@ -437,7 +447,7 @@ class JoinedWorld(World):
             raise ConfigError(OWN_GROUP)
         # No machine stands by, since the script's group would wait for it.
         self._is_unshared = True
-        self._data.splitter.choice.trains_alone()
+        self._data.choice.trains_alone()
         if is_first_rank():
             warn_once("whole-steps", OWN_GROUP)
 
@@ -456,16 +466,16 @@ class JoinedWorld(World):
         is_first = not registry.numbers
         stepping = self.stepping_for(optimizer, number, reason)
         self._data.training_begins()
-        splitter = self._data.splitter
-        if reason or splitter.policy.takes_local_steps:
-            splitter.policy.rule_out_synchronous_steps()
+        policy = self._data.policy
+        if reason or policy.takes_local_steps:
+            policy.rule_out_synchronous_steps()
         # One rank alone may step a later optimizer, such as that of a linear probe.
-        has_all_ranks = is_first and splitter.policy.can_split_at_model
+        has_all_ranks = is_first and policy.can_split_at_model
         rank, size = own_ranks() if has_all_ranks else (0, 1)
         of_any_rank = partial(first_text_of_ranks, rank=rank, size=size)
         has_gradient = any(p.grad is not None for p in params_of(optimizer))
         has_gradient |= self.follower.passes > registry.new.get(optimizer, -1)
-        splitter.settle_after_first_gradient(of_any_rank, has_gradient)
+        self._data.splitter.settle_after_first_gradient(of_any_rank, has_gradient)
         if not (self.follower.plain or self.follower.rounds) and self._is_other_model(optimizer):
             stepping.forget_times()
         stepping.attach(optimizer, number, models)
@@ -474,14 +484,12 @@ class JoinedWorld(World):
 
     def _is_other_model(self, optimizer: Optimizer) -> bool:
         """Reports a training's first step to `WholeSteps`; returns whether to time steps anew."""
-        splitter = self._data.splitter
         parameters = sum(p.numel() for p in training_in(optimizer))
         passes = self.follower.passes
         passes -= self.optimizer_registry.new.get(optimizer, passes)
         batches = min(passes, self._activity.counts.fetches)
-        return splitter.whole_steps.first_step_ends(
-            parameters, batches, splitter.part.fraction == 1
-        )
+        was_whole = self._data.splitter.part.fraction == 1
+        return self._data.whole_steps.first_step_ends(parameters, batches, was_whole)
 
     @property
     def _local_stepping(self) -> LocalStepping:

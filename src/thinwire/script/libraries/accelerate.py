@@ -51,7 +51,7 @@ def _split_windows(cls: Any) -> None:
     windows = LoopWindows(data, script_steps)
     after_init(cls, windows.follow)
     # A run with sharded data needs this for its advice.
-    data.splitter.choice.loops.follow_accelerate(windows)
+    data.loops.follow_accelerate(windows)
     if not data.division.wants_split:
         return
     loaders = import_module("accelerate.data_loader")

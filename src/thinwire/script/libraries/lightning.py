@@ -52,16 +52,14 @@ def span_machines(module: Any, machines: int, ranks: int) -> None:
 @cache
 def _patch_metrics(trainer_class: Any) -> None:
     """Gives callbacks and schedulers the metrics of whole steps, so that all machines agree."""
-    from thinwire.script.join_mode.split.losses import whole_metrics
-
     original_getter = trainer_class.callback_metrics.fget
 
     def callback_metrics(trainer: Any) -> Any:
         metrics = original_getter(trainer)
         splitter = machine_data().splitter
-        if machine_data().activity.fit is not None and splitter.other_parts.shares_losses:
+        if machine_data().activity.fit is not None and splitter.shares_losses:
             scalars = {name: float(value) for name, value in metrics.items() if _is_scalar(value)}
-            means = whole_metrics(scalars, splitter.other_parts, splitter.counted_fraction)
+            means = splitter.whole_metrics(scalars)
             for name, mean in means.items():
                 metrics[name] = torch.full_like(metrics[name], mean)
         return metrics
@@ -106,8 +104,7 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
 
         # A schedule may change the accumulation during a fit, but not how its steps are split.
         if machine_data().activity.fit is None:
-            splitter = machine_data().splitter
-            splitter.choice.loops.declare(loop_of(loop.trainer, splitter.policy.must_be_exact))
+            machine_data().loops.declare(loop_of(loop.trainer))
         with machine_data().roles.declaring(loop.trainer.accumulate_grad_batches):
             _set_up_shard(original, loop)
 

@@ -20,6 +20,7 @@ from thinwire.base.command import ON_CONNECT, command_options, starting_loader_w
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
 from thinwire.base.platforms import native
+from thinwire.base.private_apis.deferred import plain
 from thinwire.base.private_apis.torch import (
     around_ddp_forward,
     around_new_workers,
@@ -105,8 +106,7 @@ def follower() -> ScriptFollower:
     if command_options().get("join"):
         from thinwire.script.join_mode.world import JoinedWorld
 
-        splitter = machine_data().splitter
-        ON_CONNECT.extend([splitter.at_model.stop, splitter.loss_checks.stop])
+        ON_CONNECT.append(machine_data().choice.trains_alone)
         return _hooked(JoinedWorld(machine_data()).follower)
     from thinwire.script.ddp_mode.world import SharedWorld
 
@@ -343,7 +343,7 @@ def _watch_gradients() -> None:
         if torch.compiler.is_compiling() or in_backward():
             return run(*args, **kwargs)
         if is_capturing():  # `make_graphed_callables` does this, perhaps before any optimizer.
-            machine_data().splitter.choice.pass_is_captured()
+            machine_data().splitter.pass_is_captured()
         if not follower.cache_info().currsize:
             return run(*args, **kwargs)
         return _uncompiled()(_call_grad, functools.partial(run, *args, **kwargs))
@@ -352,8 +352,12 @@ def _watch_gradients() -> None:
     def compile_model(original: Call, /, *args: Any, **kwargs: Any) -> Any:
         compiled = original(*args, **kwargs)
         if isinstance(compiled, nn.Module) and args and follower.cache_info().currsize:
-            machine_data().splitter.at_model.watch_compiled(args[0], compiled)
-        return compiled
+            machine_data().splitter.model_is_compiled(args[0], compiled)
+        if isinstance(compiled, nn.Module):
+            compiled.forward = _with_plain_tensors(compiled.forward)
+            return compiled
+        is_decorator = not args and kwargs.get("model") is None
+        return compiled if is_decorator else _with_plain_tensors(compiled)
 
     def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         if follower.cache_info().currsize and not torch.compiler.is_compiling():
@@ -389,6 +393,19 @@ def _watch_gradients() -> None:
         result = original(scaler, optimizer, *args, **kwargs)
         _uncompiled()(joined_world().scaler_has_stepped, optimizer)
         return result
+
+
+def _with_plain_tensors(compiled: Call) -> Call:
+    """Gathers the outputs of split calls before they reach compiled code, which needs memory."""
+    gather = never_compiled(plain)
+
+    @functools.wraps(compiled)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            args, kwargs = gather((args, kwargs))
+        return compiled(*args, **kwargs)
+
+    return call
 
 
 def _call_grad(call: functools.partial[Any]) -> Any:

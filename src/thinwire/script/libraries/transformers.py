@@ -60,8 +60,7 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         if is_training:
             from thinwire.script.libraries.windows.transformers import loop_of
 
-            splitter = machine_data().splitter
-            splitter.choice.loops.declare(loop_of(trainer, splitter.policy.must_be_exact))
+            machine_data().loops.declare(loop_of(trainer))
     return loader
 
 
@@ -157,8 +156,6 @@ class JoinedCallback:
 
     def _share_metrics(self, step: int) -> None:
         """Makes the metrics that TRL is about to log cover whole steps."""
-        from thinwire.script.join_mode.split.losses import whole_metrics
-
         trainer = self._trainer
         splitter = machine_data().splitter
         waiting = waiting_metrics(trainer)
@@ -170,8 +167,8 @@ class JoinedCallback:
         means = {name: fmean(values) for name, values in waiting.items() if values}
         means = {name: mean for name, mean in means.items() if not isnan(mean)}  # TRL skips NaNs.
         means[new_tokens] = token_count(trainer) - last.tokens
-        if splitter.other_parts.shares_losses:
-            means |= whole_metrics(means, splitter.other_parts, splitter.counted_fraction)
+        if splitter.shares_losses:
+            means |= splitter.whole_metrics(means)
         tokens = last.tokens + round(means.pop(new_tokens))
         waiting |= {name: [mean] for name, mean in means.items()}
         if tokens:

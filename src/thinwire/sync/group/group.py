@@ -223,15 +223,21 @@ class StepGroup:
 
     # Between two exchanges.
 
-    def swap_note(
-        self, data: Bytes, authors: Collection[int], period: int, timeout: float = math.inf
-    ) -> StoreCoroutine[dict[int, Bytes]]:
-        """Sends a note, and returns it together with the equally numbered notes of `authors`."""
+    def post_note(self, data: Bytes, period: int) -> Tag:
+        """Sends a note, and returns its tag."""
         # Numbers start again at 0 after an exchange, and when `period` has grown.
         tag = max(self._next_note, Tag(Kind.NOTE, self.index, key=period))
         self._next_note = tag._replace(number=tag.number + 1)
         self.notes += 1
         self.mailbox.announce(tag, data)
+        return tag
+
+    def collect_note(
+        self, tag: Tag, data: Bytes, authors: Collection[int], timeout: float = math.inf
+    ) -> StoreCoroutine[dict[int, Bytes]]:
+        """Returns the latest note's data, together with the equally numbered notes of `authors`."""
+        if tag.exchange != self.index or tag._replace(number=tag.number + 1) != self._next_note:
+            return {}
         notes = yield from self.collect(tag, authors, timeout)
         # Free the previous note: an evaluation has many large ones, and a member that has sent
         # this note needs no earlier one.

@@ -10,7 +10,6 @@ from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.guess import TrainingGuess
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.batches import BatchCutter
-from thinwire.script.join_mode.split.collate import Loading
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_read_by_trainer
 
 
@@ -20,7 +19,6 @@ class SweepCut:
     Args:
         data: the objects that follow the script's data.
         role: the role of the sweep's loader.
-        loading: how that loader turns samples into a batch.
         guess: tells whether the sweep trains.
         first: the sweep's first slot, whose length counts the loader's batches.
         knows_places: False if another machine may give the same batch another index.
@@ -34,7 +32,6 @@ class SweepCut:
         self,
         data: MachineData,
         role: LoaderRole,
-        loading: Loading,
         guess: TrainingGuess,
         first: Slot,
         knows_places: bool,
@@ -42,10 +39,8 @@ class SweepCut:
         self.cut: Cut | None = None
         self.cutter: BatchCutter | None = None
         self._data = data
-        self._choice = data.splitter.choice
+        self._choice = data.choice
         self._role = role
-        self._loading = loading
-        self._has_asked_for_collate_check = False
         self._guess = guess
         self._first = first
         self._knows_places = knows_places
@@ -61,41 +56,18 @@ class SweepCut:
                 if division.is_split(role):
                     self._choose()
 
-    def first_batch_is_fetched(self) -> None:
-        """Reads the loop of a sweep that has no cut, since that may be chosen outside the loop."""
-        division = self._data.division
-        may_train = torch.is_grad_enabled() and not self._role.declared
-        if self.cut is None and may_train and division.wants_split:
-            self._choice.read_loop(self._guess.stack)
-
     def _choose(self) -> Cut:
         role = self._role
-        is_first_cut_of_samples = self.cut is None or self.cut.unit != "sample"
         cut = self.cut = self._choice.cut_for(role, is_final=True)
-        self._choice.sweep_begins(role, cut, self._guess.stack, self._why_collate_looks)
+        self._choice.sweep_begins(role, cut)
         self.cutter = None
         if cut.unit == "sample":
-            if is_first_cut_of_samples and torch.is_grad_enabled():
-                self._data.splitter.loop_begins(self._guess.stack)
             self.cutter = BatchCutter(
                 self._data.splitter, cut, role, self._first, self._knows_places
             )
             if self._may_cut_at_once():
                 self.cutter.begin_cutting()
         return cut
-
-    def _why_collate_looks(self) -> str:
-        with self._data.sweeps.inside_loader:
-            return self._choice.collate_checks.why_looks(self._loading)
-
-    def is_collate_check_due(self) -> bool:
-        """Returns True once, if a stream's samples are cut and its collate function is unknown."""
-        if self._has_asked_for_collate_check or self.cut is None or self.cutter is None:
-            return False
-        if not self._choice.applies(self.cut):
-            return False
-        self._has_asked_for_collate_check = True
-        return self._choice.collate_checks.is_due(self._loading)
 
     def _may_cut_at_once(self) -> bool:
         """Returns whether to cut batches before training is seen. Not cutting costs only time."""
@@ -120,17 +92,17 @@ class SweepCut:
         if cut.unit != "batch":
             self._data.step_sampler.use_cut(cut)
         elif self._data.activity.counts.steps:
-            self._choice.log.whole_steps(cut.reason)
+            self._choice.steps_stay_whole(cut.reason)
         if self.cutter is not None and self._guess.fetches:
             self.cutter.begin_amid_sweep(loading)
             self.cutter.confirm()
         if self._guess.is_confirmed:
-            self._choice.announce(cut)
+            self._choice.announce(self._role, cut)
 
     def confirm(self) -> None:
         """Commits to the cut, once the sweep is seen to train."""
         if self.cut is not None:
-            self._choice.announce(self.cut)
+            self._choice.announce(self._role, self.cut)
         if self.cutter is not None:
             self.cutter.confirm()
 

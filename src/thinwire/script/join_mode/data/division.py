@@ -28,6 +28,7 @@ from thinwire.errors import ConfigError
 from thinwire.script.join_mode.data.batch_size import batch_factor
 from thinwire.script.join_mode.requested import JoinRequest
 from thinwire.script.join_mode.split.log import TOO_SLOW, log_fallback, log_no_loader, why_not_split
+from thinwire.script.join_mode.split.policy import SplitPolicy
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import own_data_hint
@@ -71,6 +72,7 @@ class DataDivision:
         activity: tells whether the script has trained.
         roles: what is known about the script's loaders.
         step_sampler: holds the run's plans.
+        policy: the rules of the run.
         splitter: tells how the script's steps could be split.
 
     Attributes:
@@ -88,6 +90,7 @@ class DataDivision:
         activity: Activity,
         roles: LoaderRoles,
         step_sampler: StepSampler,
+        policy: SplitPolicy,
         splitter: StepSplitter,
     ) -> None:
         self.sharding_enabled = request.shards_data
@@ -100,7 +103,9 @@ class DataDivision:
         self._activity = activity
         self._roles = roles
         self._step_sampler = step_sampler
+        self._policy = policy
         self._splitter = splitter
+        self._choice = splitter.choice
         self._shapes: Sequence[MachineShape] = ()
         self._dataset_size = 0
         # The epoch of the last training batch of a sharded loader, and its position in a plan.
@@ -134,8 +139,8 @@ class DataDivision:
     def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
         """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
         step_sampler = self._step_sampler
-        choice = self._splitter.choice
-        policy = self._splitter.policy
+        choice = self._choice
+        policy = self._policy
         is_elastic = self._request.is_elastic
         if is_elastic and role is None and not policy.takes_local_steps:
             self.sharding_enabled = False
@@ -187,7 +192,7 @@ class DataDivision:
                 "say so. Add --batch split, or start a new run"
             )
         if self.wants_split and not self.splits_steps:
-            self._splitter.policy.allow_shards()
+            self._policy.allow_shards()
             step_sampler.use_cut(Cut("batch", reason=why_sharded or TOO_SLOW))
             log_fallback(step_sampler.cut.reason, request.machines)
 
@@ -215,7 +220,7 @@ class DataDivision:
         if not role.declared:
             # Inside a trainer's split window, a further loader serves only this machine's part.
             return self._activity.fit is None or self._step_sampler.cut.unit != "micro-batch"
-        cut = self._splitter.choice.cut_for(role)
+        cut = self._choice.cut_for(role)
         if cut.unit == "batch":  # The loader belongs to a later training in the script.
             log_fallback(cut.reason, self._request.machines)
         return cut.unit != "batch"

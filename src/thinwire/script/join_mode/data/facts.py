@@ -12,7 +12,6 @@ from operator import length_hint
 from typing import Any, NamedTuple, cast
 
 from thinwire.script.join_mode.data.division import drops_last
-from thinwire.script.join_mode.split.collate import Loading
 from thinwire.script.join_mode.watch.content import Probe, order_of_files, probe_dataset
 
 
@@ -28,7 +27,6 @@ class LoaderFacts(NamedTuple):
         classes: a checksum of its dataset's class names.
         probe: returns checksums of some samples of its dataset.
         order_of_files: returns the checksums of that dataset's files.
-        loading: how it turns samples into a batch.
     """
 
     length: int
@@ -38,7 +36,6 @@ class LoaderFacts(NamedTuple):
     classes: int
     probe: Callable[[], Probe]
     order_of_files: Callable[[], list[int]]
-    loading: Loading
 
     @staticmethod
     def of(loader: Any, source: Any, is_stream: bool) -> LoaderFacts:
@@ -57,7 +54,6 @@ class LoaderFacts(NamedTuple):
                 probe_dataset, dataset, loader.num_workers, loader.multiprocessing_context
             ),
             order_of_files=partial(order_of_files, dataset),
-            loading=Loading.of(loader),
         )
 
 

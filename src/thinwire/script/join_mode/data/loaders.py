@@ -20,7 +20,6 @@ from thinwire.script.join_mode.data.division import DataDivision, Rendezvous
 from thinwire.script.join_mode.data.lengths import LoaderLengths
 from thinwire.script.join_mode.data.records import SampleRecord, SweepRecord
 from thinwire.script.join_mode.requested import JoinRequest
-from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.split.policy import SplitPolicy
 from thinwire.script.join_mode.split.splitter import StepSplitter
 from thinwire.script.join_mode.watch.activity import Activity, SavedPosition
@@ -43,6 +42,8 @@ class MachineData:
         activity: tells whether the script is training or evaluating.
         roles: what is known about each loader.
         step_sampler: holds the run's plans, and assigns samples and micro-batches by them.
+        policy: what the run allows if steps are hard to split.
+        choice, other_parts, whole_steps, loops: see `StepSplitter`.
         splitter: follows this machine's part of each step, if a loader is split.
         division: knows whether a loader is split or sharded, and this machine's shard.
         sweeps: the latest iteration over each loader.
@@ -61,11 +62,15 @@ class MachineData:
             rng = RNGSwitcher(self.machine)
         activity = self.activity = Activity(rng)
         roles = self.roles = LoaderRoles(activity)
-        policy = SplitPolicy.of(request)
+        policy = self.policy = SplitPolicy.of(request)
         self.step_sampler = StepSampler(self.machine, logs=is_first_rank)
         self.splitter = StepSplitter(policy, self.step_sampler, activity)
+        self.choice = self.splitter.choice
+        self.other_parts = self.splitter.other_parts
+        self.whole_steps = self.splitter.whole_steps
+        self.loops = self.splitter.loops
         self.division = DataDivision(
-            request, rendezvous, activity, roles, self.step_sampler, self.splitter
+            request, rendezvous, activity, roles, self.step_sampler, policy, self.splitter
         )
         self.sweeps = SweepRecord()
         self.samples = SampleRecord(may_repeat=request.shards_data)
@@ -74,13 +79,13 @@ class MachineData:
     def _keeps_rng(self) -> bool:
         """Returns whether training uses the script's own RNG state, instead of this machine's."""
         # Under a split at the model, all machines must draw the same batches and augmentations.
-        if self.splitter.choice.splits_at_model:
+        if self.choice.splits_at_model:
             return True
         return self._compares_first_step() or self._is_first_machine_alone()
 
     def _compares_first_step(self) -> bool:
         """Returns whether all machines are computing the same first step, to compare its result."""
-        if not (self.splitter.choice.is_in_whole_first_step and self._may_split_steps()):
+        if not (self.choice.is_in_whole_first_step and self._may_split_steps()):
             return False
         # Without a loader, a script draws its own batches, which must then differ between machines.
         has_read_loader = self.division.splits_steps or self.activity.has_training_batch
@@ -117,9 +122,8 @@ class MachineData:
 
     def first_pass_begins(self) -> None:
         """Chooses the split at the model for a script that draws its batches itself."""
-        may_split = self.division.wants_split and self.splitter.policy.can_split_at_model
-        if may_split and self._trains_without_loader():
-            self.splitter.at_model.need(NO_LOADER)
+        if self.division.wants_split and self._trains_without_loader():
+            self.choice.follow(None)
 
     def training_begins(self) -> None:
         """Exchanges shapes with the other machines, and ignores a loader wrongly taken to train."""

@@ -78,7 +78,7 @@ class SweepSeeds:
         """
         if self._role.is_stream and self._is_common:
             return base_seed if has_own_generator or self._has_agreed else self.of_source[0]
-        if self._data.splitter.choice.splits_at_model:  # All machines augment the whole batch.
+        if self._data.choice.splits_at_model:  # All machines augment the whole batch.
             return base_seed
         # torch adds a worker's id to the base seed, so the machines are 2**16 apart.
         return (base_seed + (self._data.machine << 16)) % (1 << 63)

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from thinwire.base.private_apis.torch import is_restoring_loader
+from thinwire.base.system import REAL
 from thinwire.coordination.plans.plan import Slot
 from thinwire.coordination.plans.shards import shard_lengths
 from thinwire.errors import ConfigError
@@ -36,7 +37,6 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import DataPosition
 from thinwire.script.join_mode.data.sampler import ShardingSampler
 from thinwire.script.join_mode.data.seeds import SweepSeeds
-from thinwire.script.join_mode.split.collate import why_mixes
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.advice import own_data_hint
 from thinwire.script.join_mode.watch.caches import cache_in_loop
@@ -124,9 +124,7 @@ class LoaderSweep(Iterator[Any]):
             self._guess.assume(trains=True)
         self._seeds = SweepSeeds(data, role, self.epoch, self._resumed_from)
         first = Slot(self.epoch, 0, self._facts.length)
-        self._split = SweepCut(
-            data, role, self._facts.loading, self._guess, first, knows_places=bool(self.place)
-        )
+        self._split = SweepCut(data, role, self._guess, first, knows_places=bool(self.place))
         prospect = self._guess.prospect
         self._sampler = self._new_sampler(prospect.is_expected)
         # The loader now draws its workers' seed, which is one of the script's own random numbers.
@@ -175,7 +173,7 @@ class LoaderSweep(Iterator[Any]):
             return base_seed
         data = self._data
         is_common_stream = self.role.is_stream and self.is_sharded
-        may_split_at_model = data.division.wants_split and data.splitter.policy.can_split_at_model
+        may_split_at_model = data.division.wants_split and data.policy.can_split_at_model
         if may_split_at_model and not is_common_stream:
             self._split.choose()  # The seed depends on where the steps are split.
         return self._seeds.of_workers(base_seed, has_own_generator)
@@ -287,14 +285,6 @@ class LoaderSweep(Iterator[Any]):
         cutter = self._split.cutter
         return None if cutter is None else cutter.selection(self._stream_requests - 1, samples)
 
-    def collate_check(self) -> Callable[[Any, list[Any]], str] | None:
-        """Returns a check of the collate function for a stream's next samples, if one is due."""
-        return why_mixes if self._split.is_collate_check_due() else None
-
-    def collate_has_fault(self, reason: str) -> None:
-        """Stops cutting batches, since that check has failed."""
-        self._data.splitter.choice.avoid_loader(reason, is_certain=False)
-
     def _find_repeats(self) -> None:
         """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""
         if self._guess.prospect.is_expected and self.is_sharded and self._split.cut is None:
@@ -330,6 +320,7 @@ class LoaderSweep(Iterator[Any]):
             self._split.stop()
         else:
             self._update_guess()
+        start_time = REAL.monotonic()
         try:
             with sweeps.inside_loader:
                 load = partial(next, self) if self.role.is_stream else load_next
@@ -339,6 +330,8 @@ class LoaderSweep(Iterator[Any]):
             raise
         if not is_nested:
             self._record_fetch(batch)
+            if guess.is_confirmed:
+                self._data.splitter.batch_is_loaded(REAL.monotonic() - start_time)
         return batch
 
     def _skip_restored_batch(self, load_next: Callable[[], Any]) -> Any:
@@ -426,8 +419,6 @@ class LoaderSweep(Iterator[Any]):
         data.activity.count("fetches")
         if not data.activity.counts.backward and torch.is_grad_enabled():
             data.samples.record_first_batch(batch)
-        if not guess.fetches:
-            self._split.first_batch_is_fetched()
         guess.batch_is_fetched()
         data.sweeps.batch_is_yielded(self, guess.is_confirmed)
         # Batches before the sweep is confirmed are counted at its confirmation. After a resume only

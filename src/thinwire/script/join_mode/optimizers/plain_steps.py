@@ -90,7 +90,7 @@ class PlainSteps(CountedSteps, Deferred):
         self.trained.update(n for n, p in enumerate(params_of(optimizer)) if p.requires_grad)
 
     def remove_hooks(self) -> None:
-        whole_steps = self._data.splitter.whole_steps
+        whole_steps = self._data.whole_steps
         whole_steps.record_seconds(self._times.seconds_alone())
         whole_steps.record_steps_alone(self.steps - self.phase.step)
         super().remove_hooks()

@@ -101,13 +101,13 @@ class SplitSteps:
         self._speed_up = SpeedUp()
         self._baseline = rounds.runner.pacer.baseline
         self._baseline.whole_seconds = 0.0
-        self._began_at = splitter.training.began_at or REAL.monotonic()
+        self._began_at = splitter.began_at or REAL.monotonic()
         self._ended_at = self._began_at
         self._counts = data.activity.counts
         self.parts_per_step = 1
         self._update = _NextUpdate()
         self._base = protocol.state.base
-        self._steps_alone = splitter.whole_steps.steps_alone
+        self._steps_alone = data.whole_steps.steps_alone
         self._steps = self._steps_alone
         self._whole_steps = 0
         self._has_checked_time_saved = False
@@ -166,14 +166,14 @@ class SplitSteps:
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
         """Warns if many steps in a row stay whole although several machines have a share."""
-        splitter = self._splitter
         active_machines = len(plan.active_machines)
         is_whole = step.fraction > 0.999 and active_machines > 1
         # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
         is_trial = self._data.roles.newest_declared is not None and self._data.activity.fit is None
         self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
         if self._whole_steps == MAX_WHOLE_STEPS:
-            splitter.choice.log.whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
+            reason = f"the last {MAX_WHOLE_STEPS} steps could not be split"
+            self._data.choice.steps_stay_whole(reason)
 
     # Rounds.
 
@@ -201,7 +201,7 @@ class SplitSteps:
         span = self._speed_up.span() if keeps_pace else ()
         if len(steps) < MIN_STEPS:
             return StepReport(steps[-1].plan if steps else 0, span=span)
-        whole_steps = self._splitter.whole_steps
+        whole_steps = data.whole_steps
         whole_steps.record_seconds(self._times.alone)
         self._times.alone = whole_steps.seconds
         seconds, fraction = self._times.quick()

@@ -206,7 +206,7 @@ class StepCounter:
         factor = batch_factor(data.division.work().samples, self._steps)
         may_split = not data.division.wants_split and len(set(data.division.shapes())) == 1
         role = None if latest is None else latest.role
-        can_split = may_split and data.splitter.choice.cut_for(role).unit != "batch"
+        can_split = may_split and data.choice.cut_for(role).unit != "batch"
         if self.counts_epochs and latest is not None:
             if can_split and (advice := advice_for(steps, factor)):
                 LOG.info("%s", advice)

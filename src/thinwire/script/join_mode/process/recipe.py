@@ -96,6 +96,8 @@ class TrainingRecipe(NamedTuple):
             "what is split": data.step_sampler.cut.in_words,
             SYSTEM: native.NAME,
         }
+        if data.policy.can_split_at_model:  # The ways weight a machine's part in other units.
+            facts["--batch split"] = "given" if data.policy.accepts_parts else "not given"
         if data.is_elastic:
             method = [options.get(name) for name in ("preset", "arguments", "settings")]
             facts["the method of `thinwire run`"] = json.dumps(method, sort_keys=True)

@@ -80,7 +80,7 @@ class TrainingCheck:
         if self._files is not None:
             recipe = recipe.with_files(self._files)
         else:
-            is_whole = self._data.division.splits_steps and self._data.splitter.policy.begins_whole
+            is_whole = self._data.division.splits_steps and self._data.policy.begins_whole
             batch_digest = self._data.samples.first_digest if is_whole else 0  # 0: not comparable.
             result = FirstResult.of(optimizer, models, steps, batch_digest, self._first_loss)
             recipe = recipe._replace(first_results=(result,))

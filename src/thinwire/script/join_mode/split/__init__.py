@@ -4,13 +4,11 @@
     step.py       what the script has done for one gradient
     part.py       the part of a step that one machine computes
     ways.py       the ways to split a step, behind one interface
-    at_model/     the way that splits the calls of the model, if the script looks at its batch
-    loss_check/   checks that a loss has the same gradient for a part as for the whole batch
+    at_model/     the default way, which splits the calls of the model
     choice.py     chooses among the ways; policy.py has the run's rules, and log.py the messages
     cuts.py       chooses what a step is divided into: samples or micro-batches
     modules.py    finds the layers that limit a cut, such as BatchNorm
     batches.py    cuts the batches of one sweep; script/libraries/windows/ assigns micro-batches
-    collate.py    checks that a loader's collate function treats each sample by itself
     whole_steps.py  keeps the first batches whole, so that a whole step can be timed
 
 If the loader yields only a part of each batch, the script's loss is that of the part. These modules
@@ -18,7 +16,6 @@ make it count as the whole batch's. A *term* is one sum or mean in the loss, and
 the count that it is divided by.
 
     graph.py      reads the end of a loss's autograd graph
-    counts.py     finds out how a loop uses a counter
     terms.py      finds the loss's terms
     divisors.py   weights a part by their divisors
     shares.py     weights each term by its share of the divisors, if one weight is not enough

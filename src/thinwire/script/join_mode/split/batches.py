@@ -66,13 +66,10 @@ class BatchCutter:
         self._trains = False
         self._has_cut = False
         self._incomplete_group: tuple[object, ...] | None = None
-        # The step in which a loss last awaited its check, and the whole batches that must follow.
-        self._step_of_check: int | None = None
-        self._whole_batches = 0
         # Parts that are being loaded, and loaded parts that Accelerate still holds back.
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
-        splitter.loss_checks.sweep_begins()
+        self._latest_part: StepPart | None = None
 
     def begin_amid_sweep(self, loading: int) -> None:
         """Accounts for `loading` whole batches in flight, and for the batches read ahead."""
@@ -100,25 +97,24 @@ class BatchCutter:
         """Returns `selection`, and the positions that it selects if the batch has its full size."""
         slot = Slot(self._first.epoch, index // self._per_slot, self._first.length)
         place = (slot.epoch, slot.at) if self._knows_places else ()
-        if not (self._is_cutting and samples and self._choice.applies(self._cut)):
+        if not (self._is_cutting and samples and self._choice.cuts_batches(self._cut)):
             plan = None
-            if self._is_cutting and (whole_cut := self._choice.training.one_machine) is not None:
+            if self._is_cutting and (whole_cut := self._choice.one_machine) is not None:
                 _, plan = self._step_sampler.assign(whole_cut, slot)
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None, []
+        self._choice.follow(self._cut)
         select, plan = self._step_sampler.assign(self._cut, slot)
         # The calls count this batch, so none may be skipped.
-        reasons = self._is_whole_for_check(), self._stays_whole(plan), self._lacks_machine(index)
+        reasons = self._stays_whole(plan), self._lacks_machine(index)
         if any(reasons):
             is_copy = self._step_sampler.machine != min(plan.active_machines)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
         positions = select(samples)
-        if len(positions) < samples:
-            self._choice.has_cut_batch = True
-            if not self._has_cut:
-                self._has_cut = True
-                self._splitter.cutting_sweeps.add(self)
+        if len(positions) < samples and not self._has_cut:
+            self._has_cut = True
+            self._splitter.cutting_sweeps.add(self)
         self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
         return select, positions
 
@@ -131,21 +127,6 @@ class BatchCutter:
         if index == 0 and current_thread() is main_thread() and other_parts.has_lost_machine():
             self._incomplete_group = other_parts.group
         return self._incomplete_group == other_parts.group
-
-    def _is_whole_for_check(self) -> bool:
-        """Returns whether the next batch belongs to a step that is whole for a loss's check."""
-        choice = self._choice
-        if choice.is_in_whole_first_step:  # `WholeSteps` completes the run's first step.
-            return True
-        splitter = self._splitter
-        if choice.awaits_check or self._step_of_check == splitter.steps:
-            self._step_of_check = splitter.steps
-            return True
-        if self._step_of_check is not None:  # No step may have both whole and cut batches.
-            self._step_of_check = None
-            self._whole_batches = -self._in_flight % (splitter.batches_of_step * self._per_slot)
-        self._whole_batches -= 1
-        return self._whole_batches >= 0
 
     @property
     def _in_flight(self) -> int:
@@ -185,21 +166,20 @@ class BatchCutter:
             self.cut_batches += 1
         samples = int(part.weight) // self._readers
         arrived = part._replace(weight=_tokens_in(batch) or part.weight, samples=samples)
-        # Only one rank would see a dispatched batch, and all ranks must come to the same choice.
-        if self._splitter.loss_checks.passes_left and self._may_train and self._per_slot == 1:
-            self._splitter.follow_batch(batch, samples)
         if self._is_cutting:
             self._arrived.append(arrived)
         elif self._may_train:
             self._splitter.record_guess(arrived)
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
+        self._latest_part = self._splitter.part
         return 0 if part.is_copy else int(part.weight)
 
     def sweep_ends(self) -> None:
         """Records the batches that Accelerate has read ahead, and the script gets only now."""
         self._splitter.cutting_sweeps.discard(self)
-        if not self._arrived:
+        # The script may hold a batch of another loader, which it has yet to train on.
+        if not self._arrived and self._splitter.part is self._latest_part:
             self._splitter.batch_ends()
         while self._arrived:
             self._splitter.record(self._arrived.popleft())

@@ -10,20 +10,22 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import CodeType
 from typing import Any
 
-from thinwire.script.join_mode.split.counts import SHOWS
+from thinwire.base.private_apis.python import names_of
 from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside, scalars_in
-from thinwire.script.join_mode.split.source import function_of
+from thinwire.script.join_mode.split.source import function_of, users_function, value_of
 from thinwire.script.loops import COMPREHENSIONS
 
 COLLECTS = ("append", "extend", "update", "add")
-"""Methods that store their argument in their object."""
-DECIDES = re.compile(r"step|stop|plateau|schedul|adjust|best", re.IGNORECASE)
-"""Matches the names of functions that act on a score."""
-IGNORES_VALUE = re.compile(r"len|isinstance|is_?(nan|inf|finite|tensor)")
+"""The methods of Python's containers that store their argument."""
+DECIDES = re.compile(r"step|stop|plateau|schedul", re.IGNORECASE)
+"""Matches the qualified names of the libraries' own functions that act on a score."""
+IGNORES_VALUE = re.compile(r"len|print|isinstance|is(nan|inf|finite|_tensor)")
+MAX_DEPTH = 3
+"""The number of the user's functions through which a loss is followed."""
 ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 OF_EVALUATION = re.compile(r"val|test|dev")
@@ -39,7 +41,7 @@ def place_of_decision(nodes: Collection[Any]) -> str:
         if frame.f_code.co_name in (*COMPREHENSIONS, "<lambda>"):
             continue
         losses = {name for name, t in scalars_in(frame).items() if t.grad_fn in nodes}
-        flow = LossFlow(holders, losses, frame.f_lineno, is_returned)
+        flow = LossFlow(holders, losses, frame.f_lineno, is_returned, names_of(frame))
         if (function := function_of(frame.f_code)) is not None:
             flow.follow(function.body)
         if flow.decides_at:
@@ -63,7 +65,7 @@ class LossFlow:
     """Traces a loss through the statements of one function call.
 
     Example:
-        >>> flow = LossFlow([], ["loss"], 1, False)
+        >>> flow = LossFlow([], ["loss"], 1, False, {})
         >>> flow.follow(ast.parse("loss.backward(); mean = loss.item(); plateau.step(mean)").body)
         >>> flow.decides_at
         1
@@ -73,6 +75,7 @@ class LossFlow:
         losses: the variables that hold the loss at `line`.
         line: the line that the call is currently executing.
         is_returned: whether the function called in that line returns the loss.
+        values: the present values of the call's names.
 
     Attributes:
         held: the expressions that hold the loss, or something computed from it.
@@ -81,13 +84,19 @@ class LossFlow:
     """
 
     def __init__(
-        self, held: Iterable[str], losses: Iterable[str], line: int, is_returned: bool
+        self,
+        held: Iterable[str],
+        losses: Iterable[str],
+        line: int,
+        is_returned: bool,
+        values: Mapping[str, Any],
     ) -> None:
         self.held = set(held)
         self.returns = False
         self.decides_at = 0
         self._losses = set(losses)
         self._line = line
+        self._values = values
         self._is_returned = is_returned
 
     def follow(self, body: list[ast.stmt], is_certain: bool = True) -> None:
@@ -123,8 +132,10 @@ class LossFlow:
         if isinstance(statement, ast.Return) or isinstance(value, ast.Yield):
             self.returns |= has_loss
         elif isinstance(statement, ast.Expr) and isinstance(value, ast.Call):
-            if has_loss and isinstance(value.func, ast.Attribute) and value.func.attr in COLLECTS:
-                self.held.add(ast.unparse(value.func.value))
+            if has_loss and isinstance(value.func, ast.Attribute):
+                is_of_user = users_function(value_of(value.func, self._values)) is not None
+                if is_of_user or value.func.attr in COLLECTS:
+                    self.held.add(ast.unparse(value.func.value))
             return
         names = set(_assigned_names(statement))
         # A loss variable that is assigned before the backward pass holds the same loss.
@@ -150,20 +161,41 @@ class LossFlow:
         in its statement returns the loss.
         """
         name = _called_name(node)
-        if self.decides_at or isinstance(node, ast.JoinedStr) or SHOWS.search(name):
+        if self.decides_at or isinstance(node, ast.JoinedStr) or name == "print":
             return
         operands: list[ast.expr] = []
         if isinstance(node, ast.Compare) and (is_test or isinstance(node.ops[0], ORDERS)):
             is_identity = isinstance(node.ops[0], ast.Is | ast.IsNot)
             operands = [] if is_identity else [node.left, *node.comparators]
         elif isinstance(node, ast.Call) and not IGNORES_VALUE.fullmatch(name):
-            acts = is_test or DECIDES.search(name)
-            operands = [*node.args, *(keyword.value for keyword in node.keywords)] if acts else []
+            operands = [*node.args, *(keyword.value for keyword in node.keywords)]
         has_result = is_source and any(isinstance(operand, ast.Call) for operand in operands)
-        if has_result or any(map(self._has_loss, operands)):
+        has_loss = has_result or any(map(self._has_loss, operands))
+        if has_loss and (is_test or not isinstance(node, ast.Call) or _acts(node, self._values)):
             self.decides_at = getattr(node, "lineno", self._line)
         for child in ast.iter_child_nodes(node):
             self._look_for_decision(child, is_test, is_source)
+
+
+def _acts(call: ast.Call, values: Mapping[str, Any], depth: int = 0) -> bool:
+    """Returns whether a call may act on a score. The user's own names play no part in that."""
+    callee = value_of(call.func, values)
+    if callee is None:  # Within a function of the user, most such calls are methods of a tensor.
+        return _called_name(call) == "step" if depth else _called_name(call) not in COLLECTS
+    if (source := users_function(callee)) is None:
+        return bool(DECIDES.search(getattr(callee, "__qualname__", type(callee).__name__)))
+    tree, names = source
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Compare) and isinstance(node.ops[0], ORDERS):
+            return True
+        if (
+            isinstance(node, ast.Call)
+            and node.args
+            and depth < MAX_DEPTH
+            and _acts(node, names, depth + 1)
+        ):
+            return True
+    return False
 
 
 def _called_name(node: ast.AST) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from thinwire.base.log import LOG, routine
-from thinwire.base.warning import log_warning, warn_once
+from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.cut import Cut
 from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.watch.advice import option_for_shards
@@ -22,11 +22,12 @@ NOT_SPLIT = (
 )
 AT_MODEL = (
     "the machines split the %d rows of each call of the model. The rest of the script gets whole "
-    "batches, as on one machine, since %s"
+    "batches, as on one machine"
 )
-SEES_PARTS = (
-    "%s. That line gets only this machine's part of each step, so its result can differ from one "
-    "machine's"
+SEES_PARTS = ". The script's own counts of samples and hits cover only this machine's part"
+USE_LOADER_SPLIT = (
+    "To divide the batches in the loader, as DDP does, pass --batch split. The script then sees "
+    "only its machine's part of each step"
 )
 
 
@@ -35,30 +36,30 @@ class SplitLog:
 
     def __init__(self) -> None:
         self._logged_cuts: set[Cut] = set()
-        self._logged_cuts_of_calls: set[Cut] = set()
         self._has_explained_whole_steps = False
 
-    def split(self, cut: Cut) -> None:
+    def split(self, cut: Cut, sees_parts: bool) -> None:
         """Logs that the loader or a library divides each step."""
         if cut not in self._logged_cuts and is_first_rank():
             self._logged_cuts.add(cut)
-            routine("the machines split %s", cut.in_words)
+            routine("the machines split %s%s", cut.in_words, SEES_PARTS if sees_parts else "")
 
-    def split_at_model(self, cut: Cut, reason: str) -> None:
-        """Logs that the model's calls are divided, and why."""
-        if cut not in self._logged_cuts_of_calls and is_first_rank():
-            self._logged_cuts_of_calls.add(cut)
-            routine(AT_MODEL, cut.items, reason)
+    def split_at_model(self, cut: Cut) -> None:
+        """Logs that the model's calls are divided."""
+        if cut not in self._logged_cuts and is_first_rank():
+            self._logged_cuts.add(cut)
+            routine(AT_MODEL, cut.items)
+
+    def gains_little(self, cause: str, could_cut_loader: bool) -> None:
+        """Logs why the split at the model is slow."""
+        if is_first_rank():
+            remedy = f". {USE_LOADER_SPLIT}" if could_cut_loader else ""
+            LOG.info("splitting the calls of the model gains little, since %s%s", cause, remedy)
 
     def unsplit_calls(self, reason: str) -> None:
         """Logs why the model's calls are not divided."""
         if is_first_rank():
             LOG.info("the calls of the model cannot be split, since %s", reason)
-
-    def sees_parts(self, reason: str) -> None:
-        """Warns of a loop that looks at its batch, and that the user lets see only a part."""
-        if is_first_rank():
-            warn_once("inexact-split", SEES_PARTS % reason)
 
     def whole_steps(self, reason: str) -> None:
         """Warns that all machines do the same work."""
@@ -70,20 +71,20 @@ class SplitLog:
         """Keeps `whole_steps` silent, since another message has given the reason."""
         self._has_explained_whole_steps = True
 
-    def one_machine(self, reason: str, may_accept: bool) -> None:
+    def one_machine(self, reason: str, could_cut_loader: bool) -> None:
         """Warns that a run cannot split its steps, and says how to use two machines anyway.
 
         Args:
             reason: why the steps are not split.
-            may_accept: whether the user can accept that the script sees only parts of its batches.
+            could_cut_loader: whether `--batch split` would divide them.
         """
         self.whole_steps_are_explained()
         remedy = (
             f"To train on several, start a new run with {option_for_shards()}: that shards the "
             "data, and gives a different model"
         )
-        if may_accept:
-            remedy = "If that line may cover only one machine's samples, pass --batch split"
+        if could_cut_loader:
+            remedy = USE_LOADER_SPLIT
         if is_first_rank():
             log_warning(
                 "whole-steps",

@@ -37,11 +37,13 @@ class LossGraphs:
 
     def read(self, loss: Tensor, earlier_passes: int) -> LossGraph:
         """Returns the graph of a loss, before which its step has had so many passes."""
-        graph = LossGraph(loss, self._known_terms[min(earlier_passes, MAX_CACHED_PASSES)])
+        return LossGraph(loss, self._known_terms[min(earlier_passes, MAX_CACHED_PASSES)])
+
+    def look_for_decision(self, graph: LossGraph) -> None:
+        """Sets `decision`, if the script acts on one of its first losses."""
         if not self.decision and self._searched_passes < SEARCHED_PASSES:
             self._searched_passes += 1
             self.decision = place_of_decision(graph.scalars)
-        return graph
 
 
 def share_losses(

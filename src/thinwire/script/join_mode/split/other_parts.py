@@ -13,7 +13,8 @@ from typing import Literal
 from thinwire.base.host import Bytes
 
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
-SwapBytes = Callable[[bytes], Mapping[int, Bytes]]
+Collect = Callable[[], Mapping[int, Bytes]]
+PostBytes = Callable[[bytes], Collect]
 WayOfLosses = Literal["none", "in frames", "by notes"]
 
 
@@ -35,7 +36,7 @@ class OtherParts:
         self.is_open = False
         self.losses: WayOfLosses = "none"
         self._swap: SwapNotes = lambda topic, numbers: []
-        self._swap_bytes: SwapBytes | None = None
+        self._post_bytes: PostBytes | None = None
         self._call_roll: Callable[[], bool] | None = None
 
     @property
@@ -48,7 +49,7 @@ class OtherParts:
         group: tuple[object, ...],
         swap: SwapNotes,
         losses: WayOfLosses = "in frames",
-        swap_bytes: SwapBytes | None = None,
+        post_bytes: PostBytes | None = None,
         call_roll: Callable[[], bool] | None = None,
     ) -> None:
         """Sets the machines of the next step, and the functions that exchange notes with them."""
@@ -56,23 +57,26 @@ class OtherParts:
         self.is_open = True
         self.losses = losses
         self._swap = swap
-        self._swap_bytes = swap_bytes
+        self._post_bytes = post_bytes
         self._call_roll = call_roll
 
     def has_lost_machine(self) -> bool:
         """Waits until each machine has come here, too, or has left. Returns whether one has."""
         return bool(self.group) and self._call_roll is not None and not self._call_roll()
 
-    def swap(self, note: bytes) -> Mapping[int, Bytes]:
-        """Sends a note of any content. Returns that of each machine which has sent one."""
-        return self._swap_bytes(note) if self._swap_bytes else {}
+    def post(self, note: bytes) -> Collect:
+        """Sends a note of any content. The result waits for those of the machines that send one.
+
+        Call that result before the next note.
+        """
+        return self._post_bytes(note) if self._post_bytes else dict
 
     def close(self) -> None:
         """Disables queries."""
         self.group = ()
         self.is_open = False
         self.losses = "none"
-        self._swap_bytes = None
+        self._post_bytes = None
         self._call_roll = None
 
     def rows(self, topic: str, numbers: Sequence[float], fraction: float) -> list[list[float]]:

@@ -21,7 +21,7 @@ class SplitPolicy:
         takes_local_steps: whether the command asks for local steps, and later whether the run
             takes them.
         is_synchronous: False once the script is known not to take synchronous steps.
-        accepts_parts: whether the user lets a loop that looks at its batch see only a part of it.
+        accepts_parts: whether the user has passed `--batch split`.
         is_trial: whether `thinwire plan` times the parts, so that no other machine's are needed.
     """
 
@@ -60,7 +60,7 @@ class SplitPolicy:
 
     @property
     def must_be_exact(self) -> bool:
-        """Whether one machine trains if a loop could tell its part from a whole step."""
+        """Whether the script's own code must see whole batches, and all micro-batches."""
         return self.is_synchronous and not (self.may_shard or self.accepts_parts)
 
     def allow_shards(self) -> None:
@@ -81,13 +81,13 @@ class Loop(NamedTuple):
 
     Args:
         window, prefers_batch, why_no_window: see `Recipe` in cuts.py.
-        why_looks: how the user's own step of a trainer can tell a part from a whole batch.
+        hides_micro_batches: whether only a trainer's own code gets them.
     """
 
     window: int = 1
     prefers_batch: bool = False
     why_no_window: str = ""
-    why_looks: str = ""
+    hides_micro_batches: bool = False
 
 
 class LoopReader(Protocol):

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from thinwire.script.join_mode.split.identities import TermId
 from thinwire.script.join_mode.split.other_parts import OtherParts
-from thinwire.script.join_mode.split.terms import MAX_SCALARS
 
 REGULAR_PASSES = 32
 """The machines stop exchanging divisors once a single weight has sufficed in this many passes."""
@@ -181,18 +180,6 @@ def has_term_per_sample(terms: int, samples: float) -> bool:
     Such a loss has different terms in each part, but a single weight suffices.
     """
     return terms >= MIN_TERMS_OF_LOOP and terms % samples == 0
-
-
-def adds_up_samples(operations: Sequence[str], samples: int) -> bool:
-    """Returns whether a loop over the samples may have built a loss from these scalar operations.
-
-    Example:
-        >>> adds_up_samples(["Div", *["Add", "Mean"] * 8], 8), adds_up_samples(["Add", "Mean"], 8)
-        (True, False)
-    """
-    counts = Counter(operations).values()
-    is_cut_short = len(operations) > MAX_SCALARS
-    return is_cut_short or any(has_term_per_sample(count, samples) for count in counts)
 
 
 def total_divisor(name: tuple[int, int], parts: Sequence[LossPart]) -> float:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import ast
+import builtins
+import inspect
 import linecache
-import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
-from types import CodeType, ModuleType
+from types import CodeType
 from typing import Any
 
 from thinwire.coordination.machine.inputs import is_of_user
 
-CONSTRUCTORS = ("__init__", "__post_init__", "setup")
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 Function = Definition | ast.Module
 
@@ -32,11 +32,6 @@ def function_of(code: CodeType) -> Function | None:
     return None
 
 
-def tree_of(file: str) -> ast.Module:
-    """Returns the tree of a file, which is empty if its source cannot be read."""
-    return _parsed("".join(linecache.getlines(file))) or ast.Module([], [])
-
-
 @lru_cache(32)
 def _parsed(source: str) -> ast.Module | None:
     with suppress(SyntaxError, ValueError), warnings.catch_warnings():
@@ -45,83 +40,25 @@ def _parsed(source: str) -> ast.Module | None:
     return None
 
 
-@lru_cache(32)
-def changing_names(tree: ast.Module) -> set[str]:
-    """Returns the variables that a file sets in a loop or a function, and its arguments."""
-    nodes = [node for scope in _outermost_scopes(tree) for node in ast.walk(scope)]
-    stored = {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
-    return stored | {node.arg for node in nodes if isinstance(node, ast.arg)}
-
-
-def _outermost_scopes(parent: ast.AST) -> Iterator[ast.AST]:
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.For | ast.While | ast.FunctionDef):
-            yield node
-        else:
-            yield from _outermost_scopes(node)
-
-
-@lru_cache(32)
-def changing_attributes(tree: ast.Module) -> set[str]:
-    """Returns the attributes that a file sets outside a constructor."""
-    constructors = (n for n in ast.walk(tree) if getattr(n, "name", "") in CONSTRUCTORS)
-    nodes = {*ast.walk(tree)} - {node for each in constructors for node in ast.walk(each)}
-    return {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store)}
-
-
-def is_set_by_user(attribute: str) -> bool:
-    """Returns whether any module of the user sets an attribute outside a constructor."""
-    modules = (each for each in [*sys.modules.values()] if issubclass(type(each), ModuleType))
-    # Any ordinary access would import a lazy module.
-    names = (object.__getattribute__(module, "__dict__") for module in modules)
-    files = (file for each in names if isinstance(file := each.get("__file__"), str))
-    sources = (file for file in files if file.endswith(".py") and is_of_user(file))
-    # Parsing is slow, so only the files that mention it are parsed.
-    mentions = (file for file in sources if f".{attribute}" in "".join(linecache.getlines(file)))
-    return any(attribute in changing_attributes(tree_of(file)) for file in mentions)
-
-
-def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yields the nodes within a function or a script, but not within its functions and classes."""
-    for node in ast.iter_child_nodes(scope):
-        if not isinstance(node, Definition | ast.ClassDef):
-            yield node
-            yield from own_nodes(node)
-
-
-def stored_names(scope: ast.AST) -> Iterator[str]:
-    """Yields the variables that are assigned within a node."""
-    names = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
-    return (name.id for name in names if isinstance(name.ctx, ast.Store))
-
-
-def names_seen_by(function: Any) -> dict[str, Any]:
-    """Returns a function's globals, and the variables of its closure."""
-    names = {**function.__globals__}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable has not been set.
-            names[name] = cell.cell_contents
-    return names
-
-
-def name_of(node: ast.AST) -> str:
-    """Returns the name of a variable or an attribute; "" for any other node."""
-    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
-
-
-def root_variable(node: ast.expr) -> str:
-    """Returns `a` for an expression such as `a.b[0]`; "" if it begins with no variable."""
-    while isinstance(node, ast.Subscript | ast.Attribute | ast.Starred):
-        node = node.value
-    return name_of(node)
-
-
-def value_of(node: ast.expr, values: Mapping[str, Any], default: Any = None) -> Any:
-    """Returns the value of a variable or an attribute, without running a property."""
+def value_of(node: ast.expr, values: Mapping[str, Any]) -> Any:
+    """Returns the value of a variable or an attribute, without running a property; else None."""
     if isinstance(node, ast.Name):
-        return values.get(node.id, default)
+        return values.get(node.id, getattr(builtins, node.id, None))
     if isinstance(node, ast.Attribute) and (owner := value_of(node.value, values)) is not None:
         with suppress(Exception):
             is_property = isinstance(getattr(type(owner), node.attr, None), property)
-            return default if is_property else getattr(owner, node.attr)
-    return default
+            return None if is_property else getattr(owner, node.attr)
+    return None
+
+
+def users_function(callee: Any) -> tuple[Function, dict[str, Any]] | None:
+    """Returns the tree of a callable that the user has written, and the values of its names."""
+    is_object = callable(callee) and not (inspect.isroutine(callee) or inspect.isclass(callee))
+    function = inspect.unwrap(callee.__call__ if is_object else callee)
+    code = getattr(function, "__code__", None)
+    if code is None or not is_of_user(code.co_filename) or (tree := function_of(code)) is None:
+        return None
+    values = {**function.__globals__}
+    if inspect.ismethod(function) and code.co_argcount:
+        values[code.co_varnames[0]] = function.__self__
+    return tree, values

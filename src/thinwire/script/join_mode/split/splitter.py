@@ -10,7 +10,7 @@ calls for one step come in this order:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from threading import current_thread, main_thread
@@ -18,25 +18,26 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.base import host
+from thinwire.base.private_apis.deferred import is_unknown
 from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.system import REAL
+from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.coordination.plans.timer import time_after_kernels
+from thinwire.script.join_mode.split.at_model.costs import StepCost
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.choice import SplitChoice
 from thinwire.script.join_mode.split.identities import TermNames
-from thinwire.script.join_mode.split.loss_check.checks import RECORDED_PASSES, LossChecks
-from thinwire.script.join_mode.split.losses import LossGraphs, share_losses
+from thinwire.script.join_mode.split.losses import LossGraphs, share_losses, whole_metrics
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import OpenBatch, Place, StepPart
-from thinwire.script.join_mode.split.policy import SplitPolicy
+from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
 from thinwire.script.join_mode.split.reads import LossReads
-from thinwire.script.join_mode.split.script_frames import functions_of_script
 from thinwire.script.join_mode.split.step import Step, StepTotal
-from thinwire.script.join_mode.split.ways import OpenWindow, WindowSplit
+from thinwire.script.join_mode.split.ways import LoaderSplit, OpenWindow
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.roles import is_first_rank, local_ranks
@@ -61,7 +62,7 @@ class PartListener:
 
 
 @dataclass
-class TrainingRecord:
+class _TrainingRecord:
     """What lasts for one training. A script may run several, one after the other.
 
     Args:
@@ -88,61 +89,43 @@ class StepSplitter:
         activity: tells whether the script is training.
 
     Attributes:
-        policy, step_sampler: see above.
+        step_sampler: see above.
         other_parts: queries the machines that compute the other parts.
         whole_steps: decides which batches are left uncut, so that a whole step can be timed.
-        windows: splits the micro-batches of a step, if a library accumulates them.
-        at_model: splits the calls of the model instead of the batches, if the script needs that.
-        loss_checks: checks that a loss may be computed on a part of a batch.
+        loops: finds the loop that reads a loader.
         choice: decides how steps are split.
-        training: the state of the current training.
         step: the state of the current step.
-        batch: the state of the current batch.
         part: the part that the script has received last.
         trained_batches: the number of batches that have had a backward pass.
-        batches_of_step: the number of those that the previous step has had.
         cut_parts: the number of parts that were less than a whole step.
         cutting_sweeps: the `BatchCutter` of each open sweep that has cut a batch.
     """
 
     def __init__(self, policy: SplitPolicy, step_sampler: StepSampler, activity: Activity) -> None:
-        self.policy = policy
         self.other_parts = OtherParts()
         self.whole_steps = WholeSteps()
-        self.windows = WindowSplit()
-        self.loss_checks = LossChecks()
-        self.at_model = ModelSplit(
-            step_sampler,
-            activity,
-            self.other_parts,
-            self.whole_steps,
-            self.loss_checks,
-            policy.is_trial,
+        self.loops = Loops()
+        self._policy = policy
+        self._at_model = ModelSplit(
+            step_sampler, activity, self.other_parts, self.whole_steps, policy.is_trial
         )
         self.choice = SplitChoice(
-            policy,
-            step_sampler,
-            activity,
-            self.other_parts,
-            self.windows,
-            self.at_model,
-            self.loss_checks,
+            policy, step_sampler, activity, self.other_parts, self._at_model, self.loops
         )
-        self.training = TrainingRecord()
+        self._training = _TrainingRecord()
         self.step = Step(StepTotal())
-        self.batch = OpenBatch()
+        self._batch = OpenBatch()
         self.part = StepPart()
         self.trained_batches = 0
-        self.batches_of_step = 1
         self.cut_parts = 0
         self.cutting_sweeps: WeakSet[object] = WeakSet()
         self.step_sampler = step_sampler
         self._activity = activity
         self._listener = PartListener()
-        self._loops: set[Hashable] = set()
-        self._batches_before_step = 0
         self._trained_part = self.part
         self._settle_after_pass: Callable[[], None] | None = None
+        # Records a loss whose value is known only after its backward pass.
+        self._add_loss: Callable[[], None] | None = None
         self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
 
     def report_to(self, listener: PartListener) -> None:
@@ -153,82 +136,82 @@ class StepSplitter:
         """Forgets the previous training."""
         self.step_sampler.training_begins()
         self.choice.training_begins()
-        self.loss_checks.stage_begins()
-        self.windows.open_window(passes=0)
-        self.training.carried.passes_end()
-        self.training = TrainingRecord()
+        self.choice.windows.open_window(passes=0)
+        self._training.carried.passes_end()
+        self._training = _TrainingRecord()
         self.part = StepPart()
 
-    def loop_begins(self, stack: Hashable) -> None:
-        """Begins a stage if a sweep's loop is new, or has another optimizer or loss function."""
-        activity = self._activity
-        choice = self.choice
-        if not self.policy.must_be_exact:
-            return
-        loop = stack, functions_of_script()
-        is_new = loop not in self._loops or activity.has_new_optimizer
-        self._loops.add(loop)
-        if is_new and activity.counts.steps and choice.split is choice.training.in_loader:
-            # The script may pair this sweep's batches with those of a sweep that is being cut.
-            choice.stage_begins(is_whole=not self.cutting_sweeps)
-            if not activity.has_new_optimizer:  # Its first step settles the choice anyway.
-                self._settle_after_pass = partial(choice.first_step_ends, str)
+    # Models.
+
+    def watch_models(self, models: Iterable[nn.Module], count_steps: Callable[[], int]) -> None:
+        """Watches the calls of a new optimizer's models; `count_steps` gives the script's steps."""
+        if self._policy.can_split_at_model:
+            self._at_model.watch(models, count_steps)
+
+    def model_is_compiled(self, module: nn.Module, compiled: nn.Module) -> None:
+        """Runs after `torch.compile` of a module."""
+        self._at_model.watch_compiled(module, compiled)
+
+    def pass_is_captured(self) -> None:
+        """Runs when the script captures a backward pass in a CUDA graph."""
+        self.choice.pass_is_captured(has_cut_batch=bool(self.cutting_sweeps))
 
     # Parts.
 
     def record(self, part: StepPart) -> None:
         """Records a part that the script is about to train on."""
-        training = self.training
+        training = self._training
         training.began_at = training.began_at or REAL.monotonic()
         self.cut_parts += part.fraction < 1
         if current_thread() is not main_thread():
             part = part._replace(place=())  # How far a thread has read differs between machines.
-        if part.place != self.batch.place:  # Loaders that are read in parallel form one batch.
+        if part.place != self._batch.place:  # Loaders that are read in parallel form one batch.
             self._begin_batch(part.place)
         self.part = part
         self.step.add_part(part)
         self._listener.part_begins()
+        if self.choice.splits_at_model:  # The script has the whole step's losses and states.
+            return
         self._reads.part_begins()
         if training.carried.is_relevant and part.place and is_first_rank():
             self._watch_carried_state(part)
-        if self.loss_checks.passes_left:
-            self._record_loss(part)
 
     def record_guess(self, part: StepPart) -> None:
-        """Records a whole batch of a loader that may not train. Its loss must still be checked."""
+        """Records a whole batch of a loader that may not train."""
         self.part = part
-        self._record_loss(part)
 
-    def follow_batch(self, batch: Any, samples: int) -> None:
-        """Lets the check of the first step see what the script does to a batch."""
-        if not self.at_model.why_needed:
-            self.loss_checks.batch_arrives(batch, samples)
-
-    def _record_loss(self, part: StepPart) -> None:
-        if not self.at_model.why_needed:
-            self.loss_checks.batch_begins(part.samples)
-
-    def window_begins(self, part: StepPart) -> OpenWindow:
+    def window_begins(self, cut: Cut, part: StepPart) -> OpenWindow:
         """Like `record`, for this machine's micro-batches of a step."""
+        self.choice.follow(cut)
         self.record(part)
         self._listener.mark_micro_batch()
-        return self.windows.open_window(part.passes)
+        return self.choice.windows.open_window(part.passes)
+
+    @property
+    def passes_left(self) -> int | None:
+        """The passes that follow the present one in a split window; None outside such a pass."""
+        return self.choice.windows.window.passes_left
+
+    @property
+    def passes_of_batch(self) -> int:
+        """The number of backward passes that have begun on the current batch."""
+        return self._batch.passes
 
     def batch_ends(self) -> None:
         """Closes the current batch, when its loader has ended."""
         self._begin_batch(())
 
     def _begin_batch(self, place: Place) -> None:
-        previous = self.batch
-        self.batch = OpenBatch(place)
-        if self.training.carried.is_relevant:
-            self.training.carried.passes_end()
+        previous = self._batch
+        self._batch = OpenBatch(place)
+        if self._training.carried.is_relevant:
+            self._training.carried.passes_end()
         if previous.place and current_thread() is main_thread():
             self._listener.batch_ends(() if previous.has_trained else previous.place)
 
     def _watch_carried_state(self, part: StepPart) -> None:
         """Tells the check for hidden states that span batches which rows this machine now has."""
-        carried = self.training.carried
+        carried = self._training.carried
         if carried.is_watching:
             carried.batch_begins(self._activity.models)
         # The last batch of an epoch may be too short to be split, and changes no share.
@@ -250,9 +233,18 @@ class StepSplitter:
         return self.step_sampler.is_idle(self.part.plan)
 
     @property
-    def counted_fraction(self) -> float:
+    def _counted_fraction(self) -> float:
         """The fraction of the step that the latest part adds to the machines' mean."""
         return 0.0 if self.is_idle else self.part.fraction
+
+    @property
+    def shares_losses(self) -> bool:
+        """Whether the script has only its part's losses, and the machines exchange them."""
+        return self.other_parts.shares_losses and not self.choice.splits_at_model
+
+    def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Averages a trainer's metrics over the parts; returns {} if they cannot be queried."""
+        return whole_metrics(metrics, self.other_parts, self._counted_fraction)
 
     def _present_part(self) -> tuple[StepPart, bool] | None:
         has_whole_losses = self._activity.is_evaluating or self.choice.splits_at_model
@@ -264,43 +256,46 @@ class StepSplitter:
         """Inspects and weights the loss of a training backward pass, before that pass runs."""
         step = self.step
         part = self.part
-        if self.loss_checks.passes_left:
-            self.loss_checks.pause()
-        if part.place != self.batch.place:  # The batch was a guess, or Accelerate has read ahead.
-            self.batch = OpenBatch(part.place)
-        self.batch.pass_begins()
+        if part.place != self._batch.place:  # The batch was a guess, or Accelerate has read ahead.
+            self._batch = OpenBatch(part.place)
+        self._batch.pass_begins()
+        self._add_loss = None  # An earlier pass may have failed.
         self._trained_part = part
-        if self.training.carried.is_relevant:
-            self.training.carried.passes_end()
+        if self._training.carried.is_relevant:
+            self._training.carried.passes_end()
         loss_list = losses if isinstance(losses, list | tuple) else (losses,)
         loss = loss_list[0] if len(loss_list) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             if is_capturing():
-                self.choice.pass_is_captured()
+                self.pass_is_captured()
             devices = (each.device for each in loss_list if isinstance(each, Tensor))
-            self.training.device = next(devices, self.training.device)
+            self._training.device = next(devices, self._training.device)
             step.add_pass(None)
             return
-        self.training.device = loss.device
-        graph = self.training.graphs.read(loss, len(step.weights))
-        self._reads.pass_begins(graph)
-        split = self.choice.split
-        is_cut = split is self.choice.training.in_loader
-        # The first batch of a later training may precede its cut, and must be checked, too.
-        if part.samples and (is_cut or split is self.windows):
-            # A batch's further losses, as in a GAN, are other ones even if they end alike.
-            is_further = is_cut and self.batch.passes > 1 and not step.has_unused_part
-            number = min(self.batch.passes, RECORDED_PASSES) if is_further else 1
-            self.choice.check_loss(loss, (f"pass {number}", *graph.kind), part.samples)
-        weighing = split.weigh(graph, part, step, counts=is_cut and not self.is_idle)
+        self._training.device = loss.device
+        self._at_model.pass_begins()
+        graph = self._training.graphs.read(loss, len(step.weights))
+        if not self.choice.splits_at_model:
+            self._training.graphs.look_for_decision(graph)
+            self._reads.pass_begins(graph)
+        if part.samples and isinstance(self.choice.split, LoaderSplit):
+            self.choice.check_loader_split()
+        weighing = self.choice.split.weigh(graph, part, step, counts=not self.is_idle)
         step.add_pass(weighing.divisor)
         if self.other_parts.group or self._listener.needs_losses():
-            step.losses.add(loss, graph, weighing)
+            if is_unknown(loss):
+                self._add_loss = partial(step.losses.add, loss, graph, weighing)
+            else:
+                step.losses.add(loss, graph, weighing)
 
     def backward_ended(self) -> None:
         """Records the end of a backward pass, and shares the loss if no gradient exchange does."""
-        self.trained_batches += self.batch.pass_ends()
-        passes_left = self.windows.window.passes_left
+        self.trained_batches += self._batch.pass_ends()
+        self._at_model.pass_ends()
+        if (add_loss := self._add_loss) is not None:
+            self._add_loss = None
+            add_loss()
+        passes_left = self.passes_left
         if passes_left is not None:
             self._listener.mark_micro_batch()
         if self.other_parts.losses == "by notes" and not (
@@ -308,28 +303,28 @@ class StepSplitter:
         ):
             divisor = self.step.weights[-1] if self.step.weights else None
             weight = float(self.part.weight if divisor is None else divisor)
-            share_losses(self.step.losses, self.other_parts, weight, self.counted_fraction)
-        if self.loss_checks.passes_left and (finding := self.loss_checks.pass_ends()):
-            self.choice.avoid_loader(*finding)
+            share_losses(self.step.losses, self.other_parts, weight, self._counted_fraction)
         if (settle := self._settle_after_pass) is not None:
             self._settle_after_pass = None
             settle()
-        if self._activity.has_new_optimizer or not self.training.first_gradient_at:
+        if self._activity.has_new_optimizer or not self._training.first_gradient_at:
             # On a GPU, the pass has only been queued. Its time decides whether a machine may join.
-            self.training.first_gradient_at = time_after_kernels(self.training.device)
+            self._training.first_gradient_at = time_after_kernels(self._training.device)
 
     @property
     def decision(self) -> str:
-        """How the script or its trainer acts on its training loss; "" if it does not."""
+        """How the script or its trainer acts on the loss of a part; "" if it does not."""
+        if self.choice.splits_at_model:
+            return ""
         fit = self._activity.fit
-        return (fit.decision if fit else "") or self.training.graphs.decision
+        return (fit.decision if fit else "") or self._training.graphs.decision
 
     # Steps.
 
     @property
-    def steps(self) -> int:
-        """The number of steps that the script's optimizers have taken."""
-        return self._activity.counts.steps
+    def began_at(self) -> float:
+        """The time at which the training got its first part; 0 until then."""
+        return self._training.began_at
 
     def settle_after_first_gradient(
         self, of_any_rank: Callable[[str], str], has_gradient: bool
@@ -338,7 +333,7 @@ class StepSplitter:
 
         A step with a closure, as in Lightning, begins before its forward pass.
         """
-        if has_gradient or not self.policy.can_split_at_model:
+        if has_gradient or not self._policy.can_split_at_model:
             self.choice.first_step_ends(of_any_rank)
         else:
             self._settle_after_pass = partial(self.choice.first_step_ends, of_any_rank)
@@ -346,9 +341,9 @@ class StepSplitter:
     @property
     def first_step_seconds(self) -> float:
         """The time from the training's first part to its first gradient, without the checks."""
-        training = self.training
+        training = self._training
         seconds = training.first_gradient_at - training.began_at
-        return max(0.0, seconds - self.at_model.checks.seconds - self.loss_checks.seconds)
+        return max(0.0, seconds - self._at_model.seconds_of_checks)
 
     def total(self) -> StepTotal:
         """Returns the sum of this machine's parts of the current step, so far."""
@@ -361,8 +356,38 @@ class StepSplitter:
         """Returns `total`, and begins the next step."""
         total = self.total()
         self.step = Step(total)
-        # A second optimizer's step follows without another batch.
-        batches = self.trained_batches - self._batches_before_step
-        self.batches_of_step = batches or self.batches_of_step
-        self._batches_before_step = self.trained_batches
         return total
+
+    # The exchange; see `Split` for the first four.
+
+    def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> bool:
+        """Adds the parts of machines that have left to a mean gradient, if that is possible."""
+        return self.choice.split.complete_mean(counted, params, scale)
+
+    def why_unequal(self, losses: Sequence[float]) -> str:
+        """Is told each machine's loss. Returns why they cannot share steps; "" if they can."""
+        return self.choice.split.why_unequal(losses)
+
+    def take_terms(self) -> int:
+        """Returns the loss terms since the last call, for which other parts must have as many."""
+        return self.choice.split.take_terms()
+
+    def terms_have_differed(self) -> None:
+        """Handles a step whose parts turned out, only afterwards, to have different loss terms."""
+        self.choice.split.terms_have_differed()
+
+    def exchange_ends(self) -> None:
+        """Drops what was kept to compute other machines' parts."""
+        if cause := self._at_model.exchange_ends():
+            self.choice.gains_little(cause)
+
+    # The costs of whole batches.
+
+    def batch_is_loaded(self, seconds: float) -> None:
+        """Records the time for which the script has waited for a training batch."""
+        self._at_model.costs.batch_is_loaded(seconds)
+
+    @property
+    def latest_cost(self) -> StepCost:
+        """What the loader and the gathered outputs have cost in the latest step."""
+        return self._at_model.costs.latest

@@ -74,11 +74,6 @@ class Step:
         """Records a backward pass, and its weight."""
         self.weights.append(weight)
 
-    @property
-    def has_unused_part(self) -> bool:
-        """Whether the script has received more parts than it has run backward passes."""
-        return len(self._parts) > len(self.weights)
-
     def trained_parts(self) -> list[StepPart]:
         """Returns the parts that have had a pass, newest first. A resumed script skips others."""
         return [*islice(self._parts, len(self.weights))]

@@ -32,7 +32,7 @@ INEXACT = (
 OTHER_TERMS = (
     "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
     "in at least one step such a term was averaged as under DDP. To match one machine, compute "
-    "each term in every step, with a mask; or weight the terms yourself, with thinwire.connect"
+    "each term in every step, with a mask; or use synchronous steps without --batch split"
 )
 UNWEIGHTED = Weighing()
 
@@ -76,6 +76,13 @@ class Split:
     def why_unequal(self, losses: Sequence[float]) -> str:
         """Is told each machine's loss. Returns why they cannot share steps; "" if they can."""
         return ""
+
+    def take_terms(self) -> int:
+        """Returns the loss terms since the last call, for which other parts must have as many."""
+        return 0
+
+    def terms_have_differed(self) -> None:
+        """Handles a step whose parts turned out, only afterwards, to have different loss terms."""
 
 
 class OpenWindow:
@@ -129,21 +136,17 @@ class WindowSplit(Split):
 
 
 class LoaderSplit(Split):
-    """Divides the samples of each batch. batches.py cuts them, and this class weights their loss.
-
-    Attributes:
-        divisors: reads the counts over which each loss is a mean.
-    """
+    """Divides the samples of each batch. batches.py cuts them; this class weights their loss."""
 
     def __init__(self, activity: Activity, other_parts: OtherParts) -> None:
-        self.divisors = LossDivisors(other_parts, TermNames(activity.models))
+        self._divisors = LossDivisors(other_parts, TermNames(activity.models))
         self._activity = activity
         self._other_parts = other_parts
 
     def weigh(self, graph: LossGraph, part: StepPart, step: Step, counts: bool) -> Weighing:
         if not part.samples:
             return UNWEIGHTED
-        divisors = self.divisors
+        divisors = self._divisors
         samples = part.samples
         whole = round(samples / part.fraction)
         is_first = not step.weights
@@ -157,8 +160,15 @@ class LoaderSplit(Split):
             warn_once("inexact-split", OTHER_TERMS)
         return weighing
 
+    @property
+    def ignores_parts(self) -> bool:
+        """Whether the loss's tensors have kept their shapes although batches are cut."""
+        return self._divisors.ignores_parts
+
+    def take_terms(self) -> int:
+        return self._divisors.shares.take_terms()
+
     def terms_have_differed(self) -> None:
-        """Handles a step whose parts turned out, only afterwards, to have different loss terms."""
-        self.divisors.shares.expect_other_terms()
+        self._divisors.shares.expect_other_terms()
         if is_first_rank():
             warn_once("inexact-split", OTHER_TERMS)

@@ -132,7 +132,7 @@ class LocalStepping(Stepping):
         if trains and self._data.splitter.decision:
             self._questions.part_begins()
         else:
-            self._data.splitter.other_parts.close()
+            self._data.other_parts.close()
 
     def _timers(self) -> list[StepTimer]:
         timers = (_keeper(rounds).step_counter.timer for rounds in self._follower.rounds)

@@ -24,7 +24,7 @@ from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
-from thinwire.script.join_mode.split.other_parts import WayOfLosses
+from thinwire.script.join_mode.split.other_parts import Collect, WayOfLosses
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
@@ -56,7 +56,7 @@ class RankQuestions:
         self._data = registry.data
         self._active_machines: list[int] = []
         self._notes = Notes(registry.data.machine)
-        began_at = registry.data.splitter.training.began_at
+        began_at = registry.data.splitter.began_at
         self._part_start_times = deque([began_at or REAL.monotonic()], maxlen=2)
         self._has_logged = False
         self._step_of_outputs: Turn | None = None
@@ -70,8 +70,8 @@ class RankQuestions:
         self._active_machines = plan.active_machines
         group = (*plan.active_machines, plan.members) if has_others else ()
         losses: WayOfLosses = "by notes" if splitter.decision else "none"
-        splitter.other_parts.follow(group, self._swap, losses, self._swap_bytes)
-        if splitter.other_parts.shares_losses and not (self._has_logged or own_ranks()[0]):
+        self._data.other_parts.follow(group, self._swap, losses, self._post_bytes)
+        if splitter.shares_losses and not (self._has_logged or own_ranks()[0]):
             self._has_logged = True
             LOG.info(DECIDES_BY_LOSS, splitter.decision)
 
@@ -93,13 +93,14 @@ class RankQuestions:
         """Sends this rank's numbers on a topic, waits for the other parts, and returns the rows."""
         return self._notes.swap(self._step(), topic, numbers, self._all_gather)
 
-    def _swap_bytes(self, note: bytes) -> dict[int, bytes]:
-        """Sends this rank's outputs of a model, and returns those of the other machines."""
+    def _post_bytes(self, note: bytes) -> Collect:
+        """Sends this rank's outputs of a model, and waits for those of the other machines."""
         # A script without a loader has no parts, so its first note stands for the step's start.
         if (step := self._step()) != self._step_of_outputs:
             self._step_of_outputs = step
             self.part_begins()
-        return self._all_gather(note) if self._data.splitter.other_parts.group else {}
+        notes = self._all_gather(note) if self._data.other_parts.group else {}
+        return lambda: notes
 
     def _step(self) -> Turn:
         return Turn(max(self._registry.numbers, default=0), self._registry.script_steps())

@@ -54,7 +54,7 @@ def find_kind(
         reason = NO_LISTENER
     elif registry.reporter is None:
         reason = why_command_is_local()
-    elif data.splitter.policy.is_trial and why_unsupported:  # A plan times any steps that it can.
+    elif data.policy.is_trial and why_unsupported:  # A plan times any steps that it can.
         reason = why_unsupported
     else:
         reason = of_first_rank(partial(why_run_is_local, optimizer, number), *own_ranks())

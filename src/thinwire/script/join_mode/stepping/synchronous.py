@@ -86,7 +86,7 @@ class SynchronousStepping(Stepping):
         why_alone = reason and NEEDS_LOCAL_STEPS.format(reason)
         self.session.stop_splitting(why_alone or self._watch.why_not_additive(optimizer))
         self.session.add(steps.trained)
-        if self._questions is not None and self._data.splitter.choice.splits_at_model:
+        if self._questions is not None and self._data.choice.splits_at_model:
             self._questions.part_begins()
 
     def _new_session(
@@ -119,7 +119,7 @@ class SynchronousStepping(Stepping):
 
     def part_begins(self) -> None:
         if not self._steps:  # One training has ended, and the next has yet to step.
-            self._data.splitter.other_parts.close()
+            self._data.other_parts.close()
         elif self._questions is not None:
             self._questions.part_begins()
 

@@ -44,4 +44,4 @@ class ScriptCaller:
         return bytes_on_link()
 
     def carries_state(self) -> bool:
-        return self._data.splitter.choice.needs_steady_rows
+        return self._data.choice.needs_steady_rows

@@ -94,7 +94,7 @@ class BatchDrops:
             batches=0 if has_trainer else batches,
             step=sum(self._replica.steps.values()),
             may_drop=bool(place) and is_near and self._drops < limit,
-            terms=self._splitter.choice.training.in_loader.divisors.shares.take_terms(),
+            terms=self._splitter.take_terms(),
             is_repeat=is_repeat,
         )
 

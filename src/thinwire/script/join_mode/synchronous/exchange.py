@@ -96,7 +96,8 @@ class Exchanges:
         warnings: StepWarnings,
     ) -> None:
         self._sweeps = data.sweeps
-        self._choice = data.splitter.choice
+        self._choice = data.choice
+        self._splitter = data.splitter
         self._replica = replica
         self._ranks = ranks
         self._drops = drops
@@ -164,7 +165,7 @@ class Exchanges:
         self._drops.step_is_averaged(result.is_together)
         self._replica.step_is_averaged(local.trained, result.is_skipped, result.missed)
         if result.terms_differ:
-            self._choice.terms_have_differed()
+            self._splitter.terms_have_differed()
         set_rates(local.optimizer, result.rates)
         if self._ranks.size > 1:
             self._replica.note_trained(local.trained)
@@ -180,7 +181,7 @@ class Exchanges:
         """Adds the parts of machines that are gone to the mean gradient of the others."""
         params = training_in(optimizer)
         scale = self._replica.removed_scale(trained)
-        if self._choice.split.complete_mean(counted, params, scale):
+        if self._splitter.complete_mean(counted, params, scale):
             self._ranks.average_gradients(params)
 
     def _reduce(self, stepper: Stepper, local: LocalGradient, gradient: Gradient) -> _Result | None:
@@ -221,7 +222,7 @@ class Exchanges:
         if any(info.is_whole for info in infos):
             return ()
         losses = [info.losses[0][1] for info in infos if info.losses and not info.is_scaled]
-        stepper.manager.member.stop_splitting(self._choice.split.why_unequal(losses))
+        stepper.manager.member.stop_splitting(self._splitter.why_unequal(losses))
         return [*frames.counted]
 
     def _checksum_of_data(self) -> int:

@@ -13,7 +13,6 @@ from weakref import WeakKeyDictionary, ref
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.base.private_apis.operations import unwatched
 from thinwire.base.private_apis.torch import untransformed
 from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
@@ -78,16 +77,15 @@ class GradientWatch:
 
     def pass_begins(self) -> None:
         """Runs before a backward pass, and before a call of `autograd.grad` that acts as one."""
-        is_in_window = self._data.splitter.windows.window.passes_left is not None
+        is_in_window = self._data.splitter.passes_left is not None
         for optimizer in self._registry.new if self.may_average else ():
             first_step = self._first_steps.setdefault(optimizer, FirstStep())
             first_step.pass_begins(optimizer, self._data.activity.counts.fetches, is_in_window)
 
     def backward_ended(self) -> None:
         """Runs after each backward pass that precedes some optimizer's first step."""
-        with unwatched():  # The check of the loss would record, and copy, what this reads.
-            for optimizer in self._registry.new if self.may_average else ():
-                self._first_steps.setdefault(optimizer, FirstStep()).pass_ends(optimizer)
+        for optimizer in self._registry.new if self.may_average else ():
+            self._first_steps.setdefault(optimizer, FirstStep()).pass_ends(optimizer)
 
     def scaler_scales(self, scaler: Any) -> None:
         """Records the scaler that scales the next gradients."""

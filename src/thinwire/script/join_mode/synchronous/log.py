@@ -67,7 +67,7 @@ class StepWarnings:
         is_long = now - self._whole_since > MAX_WHOLE_SECONDS
         if self._whole_steps >= (MIN_WHOLE_STEPS if is_long else MAX_WHOLE_STEPS):
             reason = f"the last {self._whole_steps} steps have had no batch that could be cut"
-            self._choice.log.whole_steps(reason)
+            self._choice.steps_stay_whole(reason)
 
     def gradient_was_changed(self, step: int) -> None:
         """Warns once that the script has written to the gradient of a part."""

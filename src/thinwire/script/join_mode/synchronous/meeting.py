@@ -93,7 +93,7 @@ class Meetings:
         if steps != replica.steps:
             # The machine may have been on standby for being slow, so its steps are timed again.
             replica.estimator.times.forget()
-            self._data.splitter.whole_steps.end()
+            self._data.whole_steps.end()
         replica.catch_up(CatchUp(steps, state))
         return True
 

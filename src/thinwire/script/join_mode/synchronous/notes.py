@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from thinwire.base.host import Bytes
 from thinwire.base.system import REAL
-from thinwire.script.join_mode.split.other_parts import OtherParts
+from thinwire.script.join_mode.split.other_parts import Collect, OtherParts
 from thinwire.script.join_mode.synchronous.drops import BatchDrops
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.stepper.stepper import Stepper
@@ -25,9 +26,9 @@ class GroupNotes:
         """Tells `OtherParts` which machines take part in the next step."""
         group = self._stepper.manager.member.group
         members = (group.view.group, group.view.token, *group.members) if group else ()
-        swap_bytes = self._swap_bytes if group else None
+        post_bytes = self._post_bytes if group else None
         self._other_parts.follow(
-            members, self._swap_numbers, swap_bytes=swap_bytes, call_roll=self._call_roll
+            members, self._swap_numbers, post_bytes=post_bytes, call_roll=self._call_roll
         )
 
     def _call_roll(self) -> bool:
@@ -45,11 +46,18 @@ class GroupNotes:
         return self._notes.swap((group.view.group, group.index), topic, numbers, self._swap_bytes)
 
     def _swap_bytes(self, note: bytes) -> Mapping[int, Bytes]:
+        return self._post_bytes(note)()
+
+    def _post_bytes(self, note: bytes) -> Collect:
+        manager = self._stepper.manager
+        if manager.is_newcomer or self._drops.is_dropping:
+            return dict
+        return partial(self._wait_for, manager.begin_all_gather(note))
+
+    def _wait_for(self, collect: Collect) -> Mapping[int, Bytes]:
         stepper = self._stepper
-        if stepper.manager.is_newcomer or self._drops.is_dropping:
-            return {}
         start_time = REAL.monotonic()
         with stepper.waiting():
-            notes = stepper.manager.all_gather(note)
+            notes = collect()
         stepper.timer.leave_out(REAL.monotonic() - start_time)
         return notes

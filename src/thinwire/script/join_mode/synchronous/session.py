@@ -91,7 +91,6 @@ class SyncSession:
         optimizer: Optimizer,
     ) -> None:
         is_first_rank = own_ranks()[0] == 0
-        splitter = data.splitter
         stepper = (
             _new_stepper(data, replica, channel, tracker, optimizer) if is_first_rank else None
         )
@@ -103,13 +102,13 @@ class SyncSession:
         self._tracker = tracker
         self._meetings = Meetings(data, replica, self.ranks, stepper, channel)
         self._drops = BatchDrops(data, replica)
-        self._warnings = StepWarnings(splitter.choice)
+        self._warnings = StepWarnings(data.choice)
         self._exchanges = Exchanges(data, replica, self.ranks, self._drops, self._warnings)
         # Several ranks each send their own notes; see stepping/questions.py.
         is_only_rank = self.ranks.size == 1
         self._notes: GroupNotes | None = None
         if stepper is not None and is_only_rank:
-            self._notes = GroupNotes(stepper, self._drops, splitter.other_parts)
+            self._notes = GroupNotes(stepper, self._drops, data.other_parts)
         self._save_repairs: dict[int, SaveRepairs] = {}
         self._stored_at = -1
         self._has_uncounted_steps = False
@@ -175,7 +174,7 @@ class SyncSession:
             if marks is not None and total.fraction < 1 and marks.have_changed(optimizer):
                 self._warnings.gradient_was_changed(trained.counter.steps + 1)
             outcome = self._train(trained, optimizer, step, total, label)
-        splitter.at_model.exchange_ends()
+        splitter.exchange_ends()
         return outcome
 
     def _finish_step(self, trained: Trained) -> StepTotal:
@@ -194,7 +193,7 @@ class SyncSession:
         # Ranks have different times, but must cut their batches alike.
         if total.fraction == 1 and self.ranks.in_group and self.ranks.size == 1:
             timed_steps = self.replica.estimator.times.steps
-            data.splitter.whole_steps.follow_times(data.splitter.first_step_seconds, timed_steps)
+            data.whole_steps.follow_times(data.splitter.first_step_seconds, timed_steps)
         return total
 
     def _fast_forward(self, optimizer: Optimizer, total: StepTotal) -> StepOutcome:
@@ -229,7 +228,7 @@ class SyncSession:
             outcome = self._exchanges.average(local)
         else:
             self._train_alone(trained, optimizer, step)
-        if outcome is None and total.fraction < 1 and not self._data.splitter.policy.is_trial:
+        if outcome is None and total.fraction < 1 and not self._data.policy.is_trial:
             self._exchanges.complete_mean(trained, optimizer, [self._data.machine])
         meetings.step_is_trained()
         if self._notes is not None:
@@ -345,7 +344,7 @@ class SyncSession:
 
     def script_ends(self) -> None:
         """Leaves the group."""
-        self._data.splitter.other_parts.close()
+        self._data.other_parts.close()
         self.training_ends()
         if self.stepper is not None:
             self.stepper.close()
@@ -371,6 +370,6 @@ def _new_stepper(
     options = MachineOptions.of(command_options())
     driver = open_driver(follow=followed_steps(data.machines))
     stepper = open_stepper(start, options, channel, driver, TRAFFIC, tracker)
-    if began_at := data.splitter.training.began_at:
+    if began_at := data.splitter.began_at:
         stepper.note_first_step(began_at, data.splitter.first_step_seconds)
     return stepper

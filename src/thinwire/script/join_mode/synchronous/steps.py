@@ -129,13 +129,13 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def _is_last_pass(self) -> bool:
         """Returns whether the present backward pass should complete this optimizer's gradient."""
         splitter = self._data.splitter
-        passes_left = splitter.windows.window.passes_left
+        passes_left = splitter.passes_left
         if passes_left is not None:
             is_last = passes_left == 0
         else:
             is_last = self._passes.is_last(self._follower.passes)
             if len(self._follower.synchronous) > 1:
-                is_last &= self._passes.may_complete(splitter.batch.passes)
+                is_last &= self._passes.may_complete(splitter.passes_of_batch)
         return is_last and not self._data.activity.is_evaluating
 
     def backward_begins(self) -> None:
@@ -146,7 +146,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def backward_ended(self, optimizer: Optimizer) -> None:
         """Runs after each backward pass of the script."""
         self._step.marks = None
-        is_in_window = self._data.splitter.windows.window.passes_left is not None
+        is_in_window = self._data.splitter.passes_left is not None
         if self._is_last_pass():
             self.gradient_is_needed(optimizer)
         elif self._session.ranks.in_group and not is_in_window:
@@ -178,7 +178,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
             return
         if self._watch.grad_results.sums:
             self._session.stop_splitting(self._watch.grad_results.check_and_forget(optimizer))
-        self._passes.exchange_begins(passes, self._data.splitter.batch.passes)
+        self._passes.exchange_begins(passes, self._data.splitter.passes_of_batch)
         step = self._step
         with OWN_TIME:
             step.outcome = self._session.average(self.trained, optimizer, step.marks)

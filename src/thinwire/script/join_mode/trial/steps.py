@@ -30,6 +30,7 @@ from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import of_first_rank
+from thinwire.script.join_mode.split.at_model.costs import StepCost
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.trial.device_costs import (
     coding_seconds,
@@ -50,6 +51,9 @@ MIN_REHEARSED_STEPS = 14
 MAX_REHEARSED_STEPS = 128
 REHEARSAL_SECONDS = 10.0
 """Gradients are compressed for this long, within these numbers of steps."""
+SMALL_OUTPUT_BYTES = 100_000
+SMALL_LOADING = 0.05
+"""Less than these bytes, and this share of a step, are not worth a trial with `--batch split`."""
 USES_CONNECT = "the script calls thinwire.connect, whose steps only its own loop can split"
 
 
@@ -93,6 +97,7 @@ class Trial:
         self._optimizers: list[Optimizer] = []
         self._models: list[nn.Module] = []
         self._seconds: defaultdict[float, list[float]] = defaultdict(list)
+        self._split_costs: list[StepCost] = []
         self._counts = cycle((1, *MACHINE_COUNTS))
         self._steps = 0
         self._start_time = 0.0
@@ -102,7 +107,7 @@ class Trial:
 
     def watch(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Adds an optimizer that is about to take its first step."""
-        self._data.splitter.whole_steps.end()
+        self._data.whole_steps.end()
         self._optimizers.append(optimizer)
         self._models += models
         optimizer.register_step_post_hook(never_compiled(self._step_ends))
@@ -146,6 +151,8 @@ class Trial:
             self._start_time = REAL.monotonic()
         elif eval_forwards == self._eval_forwards:
             self._seconds[fraction].append(REAL.monotonic() - self._last_time)
+            if fraction < 1:
+                self._split_costs.append(self._data.splitter.latest_cost)
         self._eval_forwards = eval_forwards
 
     def _choose_size(self) -> None:
@@ -192,11 +199,25 @@ class Trial:
             free_bytes=free_bytes,
             min_bits=self._rehearsal.bits if self._rehearsal else SAFE_BITS,
         )
-        result = self._describe(result)
+        result = self._with_costs_of_whole_batches(self._describe(result))
         if result.why_alone or result.why_local:
             return result
         coding = coding_seconds(params, self._models, on_host=needed_bytes > free_bytes)
         return result._replace(coding=list(coding.items()))
+
+    def _with_costs_of_whole_batches(self, result: TrialResult) -> TrialResult:
+        costs = self._split_costs or [self._data.splitter.latest_cost]
+        size = statistics.median(cost.traffic.size for cost in costs)
+        is_slow = (
+            statistics.median(cost.loading - SMALL_LOADING * cost.seconds for cost in costs) > 0
+        )
+        has_cost = is_slow or size > SMALL_OUTPUT_BYTES or any(cost.is_eager for cost in costs)
+        may_gain = bool(result.why_alone) or (has_cost and self._data.choice.splits_at_model)
+        return result._replace(
+            output_bytes=size,
+            output_waits=statistics.median(cost.traffic.waits for cost in costs),
+            may_gain_in_loader=may_gain and self._data.choice.has_other_way,
+        )
 
     def _script_ends(self) -> None:
         if 1.0 in self._sizes():

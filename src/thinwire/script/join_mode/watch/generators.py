@@ -26,7 +26,6 @@ Seeds = list[int]
 States = list[Any]
 """The state of each of `HOST_RNGS`."""
 
-GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 MAX_STATES_BYTES = 1 << 20
 MT19937_INIT_MULTIPLIER = 1812433253
 """The constant with which the Mersenne Twister expands an integer seed into its state."""

@@ -22,8 +22,6 @@ from torch import Tensor
 
 from thinwire.base.private_apis.python import loop_calls
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.split.at_model.loop import why_loop_looks
-from thinwire.script.join_mode.split.counts import is_used
 from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
@@ -31,10 +29,8 @@ from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.script.loops import loops_of_file
 
 ACCUMULATES = re.compile(r"with .*\.accumulate\(")
-COUNTS_WINDOW = re.compile(r"(% |// |range\()[\w.\[\]']*acc", re.IGNORECASE)
-DIVIDES_BY_WINDOW = re.compile(r"/=? [\w.\[\]']*acc", re.IGNORECASE)
-
-SIMPLE_STATEMENTS = (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.Expr)
+PRINTS = re.compile(r"(print|[\w.]+\.(print|log|info|set_postfix|set_description|add_scalar))\(")
+"""Matches a call of `print`, and of the methods by which Accelerate, logging and tqdm show text."""
 COUNTS_MICRO_BATCHES = "the loop uses its own count of the micro-batches"
 
 
@@ -46,37 +42,39 @@ def loop_in(file: str, window: int) -> Loop | None:
     loops = [loop for loop in loops_of_file(file) if ACCUMULATES.search(ast.unparse(loop))]
     if not loops:
         return None
-    source = ast.unparse(loops[-1])
     # A loop that counts micro-batches itself must receive all of them.
-    if COUNTS_WINDOW.search(source) or not _counts_only_steps(loops[-1]):
+    if _acts_on_counter(loops[-1]):
         return Loop(why_no_window=COUNTS_MICRO_BATCHES)
-    return Loop(window, prefers_batch=bool(DIVIDES_BY_WINDOW.search(source)))
+    # A loop may log the sum of its losses, each divided by the window's length.
+    divisions = (node for node in ast.walk(loops[-1]) if isinstance(node, ast.BinOp))
+    divisors = (node.right for node in divisions if isinstance(node.op, ast.Div))
+    return Loop(window, prefers_batch=any(not isinstance(each, ast.Constant) for each in divisors))
 
 
-def _counts_only_steps(loop: ast.For | ast.While) -> bool:
-    """Returns False if a loop uses its iteration counter for anything but display."""
+def _acts_on_counter(loop: ast.For | ast.While) -> bool:
+    """Returns whether a loop may use its count of iterations for anything but printing it."""
     if isinstance(loop, ast.For) and "range(" in ast.unparse(loop.iter):
-        return False
+        return True
     blocks = [loop.body, *(node.body for node in loop.body if isinstance(node, ast.With))]
     statements = (ast.unparse(statement) for block in blocks for statement in block)
     counters = {text.removesuffix(" += 1") for text in statements if text.endswith(" += 1")}
     if isinstance(loop, ast.For) and "enumerate(" in ast.unparse(loop.iter):
         counters.add(ast.unparse(getattr(loop.target, "elts", [loop.target])[0]))
-    tests = [loop.test] if isinstance(loop, ast.While) else []
-    tests += (
-        branch.test for branch in ast.walk(loop) if isinstance(branch, ast.If) and _acts(branch)
-    )
-    if not counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test)):
+    return _reads(loop, counters)
+
+
+def _reads(node: ast.AST, counters: set[str]) -> bool:
+    if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and ast.unparse(node) in counters:
+        return isinstance(node.ctx, ast.Load)
+    if isinstance(node, ast.JoinedStr) or _only_prints(node):
         return False
-    # The counter may index a cache, or determine a learning rate.
-    simple = (statement for statement in ast.walk(loop) if isinstance(statement, SIMPLE_STATEMENTS))
-    return not any(is_used(counter, statement) for statement in simple for counter in counters)
+    return any(_reads(child, counters) for child in ast.iter_child_nodes(node))
 
 
-def _acts(branch: ast.If) -> bool:
-    """Returns whether a branch may end the training, step, evaluate or save."""
-    source = "\n".join(map(ast.unparse, branch.body))
-    return bool(re.search(r"\b(break|return)\b|(step|eval|valid|save)\w*\(", source))
+def _only_prints(node: ast.AST) -> bool:
+    if isinstance(node, ast.If):
+        return all(map(_only_prints, [*node.body, *node.orelse]))
+    return isinstance(node, ast.Expr) and bool(PRINTS.match(ast.unparse(node)))
 
 
 class LoopWindows:
@@ -122,15 +120,13 @@ class LoopWindows:
         """Yields a loader's batches, leaving out other machines' while the script accumulates."""
         data = self._data
         role = data.roles.of(getattr(loader, "base_dataloader", loader))
-        if role.declared is not None or self.loop().window == 1:
+        if role.declared is not None or data.policy.must_be_exact or self.loop().window == 1:
             yield from source
             if role.trains:  # Accelerate has ended the sweep before the script got its last batch.
                 data.splitter.batch_ends()
             return
         find_cut = cache(lambda: window_cut(data, role))
         accumulates = torch.is_grad_enabled() and loop_calls(inspect.currentframe(), "accumulate")
-        if accumulates and data.splitter.policy.must_be_exact and not self._why_no_window:
-            self._why_no_window = why_loop_looks(has_whole_batches=True)
         first_call = self._calls
         role.set_assigned_batches(0)
         for batch in source:

@@ -23,7 +23,6 @@ from thinwire.script.join_mode.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import (
     Window,
     drop_batches,
-    loop_of_trainer,
     window_cut,
 )
 from thinwire.trainers.lightning.pace import steps_of_epoch
@@ -38,18 +37,9 @@ def owns_window(trainer: Any) -> bool:
     return module.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
 
 
-def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
-    """Returns how a fit's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
-    window = trainer.accumulate_grad_batches if owns_window(trainer) else 1
-    module = trainer.lightning_module
-    steps = [
-        (module.training_step, 0),
-        (module.on_train_batch_start, 0),
-        (module.on_train_batch_end, 1),
-    ]
-    for callback in trainer.callbacks:
-        steps += [(callback.on_train_batch_start, 2), (callback.on_train_batch_end, 3)]
-    return loop_of_trainer(Loop(window), steps, must_be_exact)
+def loop_of(trainer: Any) -> Loop:
+    """Returns how a fit's steps can be split."""
+    return Loop(trainer.accumulate_grad_batches if owns_window(trainer) else 1)
 
 
 class _NotOwn(Exception):

@@ -5,44 +5,50 @@ A *window* is the sequence of micro-batches whose gradients are accumulated for 
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial, wraps
 from itertools import islice
-from types import MethodType
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from thinwire.base.private_apis.transformers import LOG_SAVE_EVALUATE, RUN_EPOCH
+from thinwire.coordination.machine.inputs import is_of_user
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import (
     Window,
     drop_batches,
-    loop_of_trainer,
     window_cut,
 )
 from thinwire.trainers.patch import replaced
 
+METHODS_WITH_BATCHES = ("training_step", "compute_loss", "_prepare_inputs", "_prepare_input")
+"""The methods of a `Trainer` that are called only for this machine's micro-batches."""
 
-def loop_of(trainer: Any, must_be_exact: bool) -> Loop:
-    """Returns how a trainer's steps can be split; see `loop_of_trainer` for `must_be_exact`."""
+
+def loop_of(trainer: Any) -> Loop:
+    """Returns how a trainer's steps can be split."""
     if trainer.is_deepspeed_enabled:
         return Loop(why_no_window="DeepSpeed counts the micro-batches itself")
     owns_window = hasattr(trainer, "get_batch_samples")
-    loop = Loop(trainer.args.gradient_accumulation_steps if owns_window else 1)
-    # The class has the methods, since thinwire wraps those of the instance.
-    methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
-    steps = [(MethodType(method, trainer), 1) for method in methods]
-    loop = loop_of_trainer(loop, steps, must_be_exact)
-    if getattr(trainer.args, "include_num_input_tokens_seen", "no") not in ("no", False, None):
-        return loop._replace(why_looks="`include_num_input_tokens_seen` counts the batch's tokens")
-    return loop
+    window = trainer.args.gradient_accumulation_steps if owns_window else 1
+    # The classes have the methods, since thinwire wraps those of the instance.
+    owners = type(trainer).__mro__
+    functions = [vars(owner).get(name) for owner in owners for name in METHODS_WITH_BATCHES]
+    functions.append(getattr(trainer, "compute_loss_func", None))
+    return Loop(window, hides_micro_batches=all(map(_is_of_library, filter(None, functions))))
+
+
+def _is_of_library(function: Callable[..., Any]) -> bool:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return code is not None and not is_of_user(code.co_filename)
 
 
 class TrainerWindows:

@@ -11,9 +11,7 @@ from torch import Tensor
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Slot
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.split.at_model.loop import why_step_looks
 from thinwire.script.join_mode.split.part import StepPart
-from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.split.ways import OpenWindow
 from thinwire.script.join_mode.watch.content import samples_in
 from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
@@ -23,21 +21,8 @@ def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
     """Returns how a loader's steps are split, if they are split by micro-batch; otherwise None."""
     if role is None or not data.division.is_split(role):
         return None
-    cut = data.splitter.choice.cut_for(role, is_final=True)
+    cut = data.choice.cut_for(role, is_final=True)
     return cut if cut.unit == "micro-batch" else None
-
-
-def loop_of_trainer(loop: Loop, steps: Sequence[tuple[Any, int]], must_be_exact: bool) -> Loop:
-    """Adds to a trainer's loop what the user's own step does with its batch.
-
-    Args:
-        loop: the loop, as far as the trainer's settings show it.
-        steps: the methods that get a batch, each with the position of that argument.
-        must_be_exact: whether a step that keeps something of its samples must get all of them.
-    """
-    if must_be_exact and loop.window > 1 and (why_keeps := why_step_looks(steps, True)):
-        loop = loop._replace(window=1, why_no_window=why_keeps)
-    return loop._replace(why_looks=why_step_looks(steps, has_whole_batches=False))
 
 
 def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], count: int) -> int:
@@ -66,12 +51,13 @@ class Window:
 
     def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
         self._data = data
+        self._cut = cut
         self._open = OpenWindow()
         self.is_padded = False
         # Local steps wait only at the end of a round, so turns even out an odd micro-batch.
-        rotates = not data.splitter.choice.needs_steady_rows
+        rotates = not data.choice.needs_steady_rows
         select, self._plan = data.step_sampler.assign(cut, Slot(0, step), rotates)
-        is_whole = data.splitter.choice.is_in_whole_first_step
+        is_whole = data.choice.is_in_whole_first_step
         indices = set(range(len(batches)) if is_whole else select(len(batches)))
         self._is_copy = is_whole and data.machine != min(self._plan.active_machines)
         self.local_batches = [batch for n, batch in enumerate(batches) if n in indices]
@@ -114,7 +100,7 @@ class Window:
         latest = data.sweeps.latest_of(role)
         place = () if latest is None else latest.place
         part = StepPart(1 / self.scale, weight, self._plan, passes=passes, place=place)
-        self._open = data.splitter.window_begins(part)
+        self._open = data.splitter.window_begins(self._cut, part)
 
     @property
     def lacks_other_parts(self) -> bool:

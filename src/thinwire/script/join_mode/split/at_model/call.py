@@ -1,7 +1,7 @@
 """One split call of a model.
 
-A machine computes its own rows, and receives the others' values in *notes* when the script first
-uses them. It computes any that do not arrive itself, so a script always gets whole outputs.
+A machine computes its own rows, and the script gets tensors that stand for the whole outputs; see
+outputs.py. The call can be repeated for any other machine's rows, with that machine's dropout.
 
 The machines' gradients are averaged with their *fractions* of the step as weights. So the gradient
 for a machine's own rows is divided by its fraction, and the mean is the sum over all rows. Weights
@@ -11,101 +11,68 @@ that the script uses after the call get the whole gradient on each machine, and 
 from __future__ import annotations
 
 import inspect
-import json
-import math
-import struct
+import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.base.host import Bytes
-from thinwire.base.private_apis.module_calls import Call, Deferred, flatten, unflatten
+from thinwire.base.private_apis.deferred import Deferred, present_dispatch_keys
+from thinwire.base.private_apis.module_calls import Call, flatten, unflatten
 from thinwire.base.private_apis.torch import eagerly, version_of
 from thinwire.script.join_mode.split.at_model.check import Kind, Layout, loss_checksum, weight_of
+from thinwire.script.join_mode.split.at_model.notes import Notes, Peers
+from thinwire.script.join_mode.split.at_model.outputs import (
+    Lineage,
+    Repeats,
+    Shares,
+    Source,
+    SplitRows,
+    split_rows_of,
+    with_rows_outermost,
+)
 from thinwire.script.join_mode.split.at_model.rows import (
     Arguments,
     Positions,
-    fingerprint_of,
-    index_of,
+    sample_of,
     select,
+    snapshot,
 )
 from thinwire.script.join_mode.split.at_model.state import generators_of, seeded, without_trace
+from thinwire.script.join_mode.split.terms import LossGraph
 from thinwire.script.join_mode.watch.generators import derive_seed
 
-INPUT_TOLERANCE = 1e-3
-"""Two machines' inputs count as equal if their fingerprints differ by this fraction."""
-SCALARS = -1
-"""Stands for all scalar outputs, which share one note."""
-_FLOATS = {str(dtype): dtype for dtype in (torch.bfloat16, torch.float16, torch.float32)}
-"""The types in which machines of different precisions may compute one output."""
-_LENGTH = struct.Struct("<I")
 
-
-class Shares(NamedTuple):
-    """The division of one call.
-
-    Args:
-        machine: this machine's number.
-        rows: the rows of each machine that has a share.
-        own_rows: the rows that this machine computes, even if it has no share.
-        fraction: this machine's weight in the mean of the step's gradients.
-        seed: a number for the call that is equal on all machines.
-    """
-
-    machine: int
-    rows: Mapping[int, Positions]
-    own_rows: Positions
-    fraction: float
-    seed: int
-
-
-class Peers(Protocol):
-    """The other machines, as a call needs them."""
-
-    @property
-    def needs_no_values(self) -> bool:
-        """Whether this machine only passes through its steps, or only times them."""
-
-    def swap(self, note: bytes) -> Mapping[int, Bytes]:
-        """Sends a note, and returns those that the other machines have sent."""
-
-    def compare_generators(
-        self, checksums: Mapping[int, Sequence[int]], device: torch.device
-    ) -> None:
-        """Is told the checksums of each machine's random generators before a call on `device`."""
-
-    def inside_call(self) -> AbstractContextManager[None]:
-        """Returns a context in which no further call is split."""
-
-
-class _Scalars(NamedTuple):
+class _PartSummary(NamedTuple):
     """What the machines must know of each other's part before their scripts get any output.
 
     Args:
         form: the `loss_checksum` of the part's outputs.
-        pairs: the value and the weight of each scalar output.
-        shapes: the shape of each other output, without its first dimension.
+        shapes: a checksum of the outputs' shapes, without their first dimension.
+        values, weights: the value and the weight of each scalar output.
     """
 
-    form: int = 0
-    pairs: Sequence[Sequence[float]] = ()
-    shapes: str = ""
+    form: float
+    shapes: float
+    values: Sequence[float]
+    weights: Sequence[float]
 
+    def to_rows(self, rows: int) -> Tensor:
+        """Returns the summary once for each row, so that it can be gathered like an output."""
+        numbers = [self.form, self.shapes, *self.values, *self.weights]
+        return torch.tensor([numbers] * rows, dtype=torch.float64, device=host.CPU)
 
-class _NoteHead(NamedTuple):
-    """The beginning of a note. The values of its rows follow."""
-
-    topic: Sequence[int]
-    rows: Sequence[int]
-    inputs: Sequence[Sequence[float]]
-    generators: Sequence[int]
-    scalars: Sequence[Any]
-    dtype: str
+    @staticmethod
+    def of_row(row: Sequence[float]) -> _PartSummary:
+        """Inverts `to_rows`."""
+        form, shapes, *numbers = row
+        count = len(numbers) // 2
+        return _PartSummary(form, shapes, numbers[:count], numbers[count:])
 
 
 class SplitCall:
@@ -118,10 +85,10 @@ class SplitCall:
         layout: how the outputs follow from their parts.
         shares: the rows of each machine.
         peers: the other machines.
-        generators: the checksums of this machine's random generators before the call.
+        notes: fetches their rows.
 
     Attributes:
-        has_same_inputs: False once a note has shown that another machine has another batch.
+        has_new_term: whether some machine's loss has had a term that the check has not seen.
     """
 
     def __init__(
@@ -132,63 +99,61 @@ class SplitCall:
         layout: Layout,
         shares: Shares,
         peers: Peers,
-        generators: Sequence[int],
+        notes: Notes,
     ) -> None:
         self.shares = shares
-        self.has_same_inputs = True
+        self.has_new_term = False
         self._module = module
         self._call = call
         self._arguments = arguments
         self._layout = layout
         self._peers = peers
-        self._generators = generators
+        self._notes = notes
         self._device = next(module.parameters()).device
         kind = self._device.type
         self._autocast = partial(
             torch.autocast, kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
         )
-        inputs = [arguments.leaves[index] for index in arguments.cut]
-        self._earlier_calls = [t.source.call for t in inputs if is_split_output(t, shares)]
-        self._fingerprint = fingerprint_of([t for t in inputs if not is_split_output(t, shares)])
-        self._backward = _Backward(shares, arguments.rows)
+        self._dispatch_keys = present_dispatch_keys()
+        inputs = arguments.cut_tensors
+        self._origins = {id(t): origin for t in inputs if (origin := origin_of(t, shares))}
+        earlier = (batch for origin in self._origins.values() for batch in origin.call._batches)
+        new_inputs = [tensor for tensor in inputs if id(tensor) not in self._origins]
+        self._batches: tuple[Tensor, ...] = (*earlier, *map(sample_of, new_inputs))
+        self._backward = _Backward(shares)
 
     def run(self) -> Any:
         """Returns the whole outputs."""
         shares = self.shares
         kinds = self._layout.kinds
+        self._peers.call_begins(self._device)
         # A compiled graph would hide the divisor of a mean, by which the parts are weighted.
         stance = eagerly() if Kind.MEAN in kinds else nullcontext()
         with stance, self._own_generators(shares.machine):
-            result = self._arguments.apply(self._call, self._own_rows_of)
-        outputs, structure = flatten(result)
-        parts = self._scalars_of_parts(outputs)
+            result = self._arguments.apply(self._call, shares.own_rows, self._own_rows_of)
+        parts, structure = flatten(result)
+        topic = zlib.crc32(f"{shares.seed} {shares.rows} {self._layout.parameters}".encode())
+        lineage = Lineage(topic, self._repeat_without_graph, self._batches)
+        outputs = [
+            self._whole_rows(own, Source(lineage, index)) if kind is Kind.ROWS else own
+            for index, (own, kind) in enumerate(zip(parts, kinds, strict=True))
+        ]
+        summaries = self._summaries(parts, lineage)
         form = self._layout.form
-        has_new_term = form and any(part.form not in (0, form) for part in parts.values())
-        if has_new_term or len({part.shapes for part in parts.values()}) > 1:
+        self.has_new_term = bool(form and {each.form for each in summaries.values()} - {0, form})
+        if self.has_new_term or len({each.shapes for each in summaries.values()}) > 1:
             # The check has not seen such parts, so each machine computes all rows.
-            return self._call_again(lambda tensor: tensor, min(shares.rows))
-        scalars = self._whole_scalars(parts)
-        for index, (own, kind) in enumerate(zip([*outputs], kinds, strict=True)):
-            if kind is Kind.ROWS:
-                per_row = len(own) // len(shares.own_rows)
-                provide = partial(self._whole_rows, index, own.detach())
-                deferred = partial(Deferred, own, per_row * self._arguments.rows, provide)
-                outputs[index] = _stand_for_whole(
-                    own, deferred, partial(self._backward.pass_back, index)
-                )
-                outputs[index].source = _Source(self, index, own)
-            elif index in scalars:
-                whole = partial(torch.full_like, own, scalars[index])
-                outputs[index] = _stand_for_whole(
-                    own, whole, partial(self._backward.pass_back, index)
-                )
+            all_rows = tuple(range(shares.all_rows))
+            return self._call_again(all_rows, lambda tensor: tensor, min(shares.rows))
+        for index, value in self._whole_scalars(summaries).items():
+            whole = partial(torch.full_like, parts[index], value)
+            pass_back = partial(self._backward.pass_back, index)
+            outputs[index] = _stand_for_whole(parts[index], whole, pass_back)
         return unflatten(outputs, structure)
 
     def _own_rows_of(self, tensor: Tensor) -> Tensor:
-        if isinstance(tensor, Deferred) and is_split_output(tensor, self.shares):
-            own: Tensor = tensor.source.own
-            return own
-        return select(tensor, self.shares.own_rows)
+        origin = self._origins.get(id(tensor))
+        return select(tensor, self.shares.own_rows) if origin is None else origin.own
 
     def _own_generators(self, machine: int) -> AbstractContextManager[None]:
         """Gives a machine's rows their own dropout, and keeps the script's random numbers equal."""
@@ -197,146 +162,118 @@ class SplitCall:
 
     # The forward pass.
 
+    def _whole_rows(self, own: Tensor, source: Source) -> Tensor:
+        rows = SplitRows(with_rows_outermost(own.detach()), source, self.shares, self._notes)
+        pass_back = partial(self._backward.pass_back, source.number)
+        # Rows whose shapes may differ must not travel before the summaries have shown that.
+        new_tensor = partial(rows.new_tensor, is_wanted=not self._layout.shapes_may_differ)
+        whole: Deferred = _stand_for_whole(own, new_tensor, pass_back)
+        whole.origin = _Origin(self, source.number, own)
+        return whole
+
     @property
     def _scalar_indices(self) -> list[int]:
         kinds = self._layout.kinds
         return [index for index, kind in enumerate(kinds) if kind in (Kind.MEAN, Kind.SUM)]
 
-    def _scalars_of_parts(self, outputs: Sequence[Any]) -> dict[int, _Scalars]:
-        """Returns the scalars of each machine that has rows, given this machine's outputs."""
-        indices = self._scalar_indices
-        if not (indices or self._layout.shapes_may_differ):
+    def _summaries(self, parts: Sequence[Any], lineage: Lineage) -> dict[int, _PartSummary]:
+        """Returns the summary of each machine that has rows, given this machine's outputs."""
+        if not (self._scalar_indices or self._layout.shapes_may_differ):
             return {}
         shares = self.shares
+
+        def repeat(machine: int, repeats: Repeats) -> list[Tensor]:
+            with torch.enable_grad():
+                outputs = self._repeat(machine)
+            repeats[lineage] = _without_graphs(outputs)
+            return [self._summarize(outputs, shares.rows[machine])]
+
+        source = Source(Lineage(lineage.topic - 1, repeat, self._batches), 0)
+        own = self._summarize(parts, shares.own_rows)
+        table = SplitRows(own, source, shares, self._notes).read().tolist()
+        return {
+            machine: _PartSummary.of_row(table[rows[0]]) for machine, rows in shares.rows.items()
+        }
+
+    def _summarize(self, outputs: Sequence[Any], rows: Positions) -> Tensor:
+        indices = self._scalar_indices
         divisors = self._layout.divisors
-        all_rows = self._arguments.rows
+        all_rows = self.shares.all_rows
+        shapes = [(*each.shape[1:],) for each in outputs if torch.is_tensor(each)]
+        summary = _PartSummary(
+            form=loss_checksum(outputs) or self._form_of_compiled(outputs, rows),
+            shapes=zlib.crc32(str(shapes).encode()),
+            values=[float(outputs[n].data) for n in indices],
+            weights=[weight_of(divisors[n], outputs[n], len(rows), all_rows) for n in indices],
+        )
+        return summary.to_rows(len(rows))
 
-        def describe(outputs: Sequence[Any], rows: Positions) -> _Scalars:
-            pairs = [
-                [float(outputs[n].data), weight_of(divisors[n], outputs[n], len(rows), all_rows)]
-                for n in indices
-            ]
-            shapes = [(*each.shape[1:],) for each in outputs if torch.is_tensor(each)]
-            return _Scalars(loss_checksum(outputs), pairs, str(shapes))
+    def _form_of_compiled(self, outputs: Sequence[Any], rows: Positions) -> int:
+        """Returns the form of losses that a compiled graph hides. Each graph is looked at once."""
+        if not self._layout.form:
+            return 0
+        graphs = (LossGraph(outputs[index]) for index in self._scalar_indices)
+        key = tuple(type(node) for graph in graphs for node in graph.scalars)
+        forms = self._layout.compiled_forms
+        if key not in forms:
+            result = self._call_again(rows, partial(select, positions=rows), self.shares.machine)
+            forms[key] = loss_checksum(flatten(result)[0])
+        return forms[key]
 
-        own = describe(outputs, shares.own_rows)
-        parts = {m: _Scalars(*head.scalars) for m, (head, _) in self._swap(SCALARS, own).items()}
-        parts[shares.machine] = own
-        for machine in shares.rows.keys() - parts.keys():
-            is_fake = self._peers.needs_no_values
-            parts[machine] = (
-                own if is_fake else describe(self._repeat(machine), shares.rows[machine])
-            )
-        return {machine: parts[machine] for machine in sorted(shares.rows)}
-
-    def _whole_scalars(self, parts: Mapping[int, _Scalars]) -> dict[int, float]:
+    def _whole_scalars(self, summaries: Mapping[int, _PartSummary]) -> dict[int, float]:
         kinds = self._layout.kinds
         values = {}
         for position, index in enumerate(self._scalar_indices):
-            pairs = {machine: part.pairs[position] for machine, part in parts.items()}
-            factors = dict.fromkeys(pairs, 1.0)
-            if kinds[index] is Kind.MEAN and (total := sum(weight for _, weight in pairs.values())):
-                factors = {machine: weight / total for machine, (_, weight) in pairs.items()}
+            weights = {machine: each.weights[position] for machine, each in summaries.items()}
+            factors = dict.fromkeys(weights, 1.0)
+            if kinds[index] is Kind.MEAN and (total := sum(weights.values())):
+                factors = {machine: weight / total for machine, weight in weights.items()}
             self._backward.factors[index] = factors
             # A part without any label has a loss of NaN, and a factor of 0.
-            values[index] = sum(factors[m] * value for m, (value, _) in pairs.items() if factors[m])
+            counted = (machine for machine in sorted(factors) if factors[machine])
+            values[index] = sum(factors[m] * summaries[m].values[position] for m in counted)
         return values
 
-    def _whole_rows(self, index: int, own: Tensor) -> Tensor:
-        shares = self.shares
-        per_row = len(own) // len(shares.own_rows)
-        has_share = shares.machine in shares.rows
-        notes = self._swap(index, _Scalars(), host.bytes_of(own) if has_share else b"", own.dtype)
-        dtypes = {m: _FLOATS.get(head.dtype, own.dtype) for m, (head, _) in notes.items()}
-        whole = own.new_empty((per_row * self._arguments.rows, *own.shape[1:]))
-        for machine, rows in shares.rows.items():
-            shape = (per_row * len(rows), *own.shape[1:])
-            values = notes[machine][1] if machine in notes else b""
-            if machine == shares.machine:
-                piece = own
-            elif len(values) and len(values) == _bytes_of_tensor(shape, dtypes[machine]):
-                data = torch.frombuffer(bytearray(values), dtype=dtypes[machine])
-                piece = host.to_device(data.view(shape), own.device).to(own.dtype)
-            elif self._peers.needs_no_values:
-                piece = own[:1].expand(shape)
-            else:
-                piece = self._repeat(machine)[index].to(own.dtype)
-            whole.index_copy_(0, index_of(rows, own.device, per_row), piece)
-        # Each machine's script must get the same values, to make the same decisions.
-        for dtype in _FLOATS.values():
-            if dtype in dtypes.values():
-                whole = whole.to(dtype).to(own.dtype)
-        return whole
-
-    def _swap(
-        self, topic: int, scalars: _Scalars, values: Bytes = b"", dtype: torch.dtype | None = None
-    ) -> dict[int, tuple[_NoteHead, Bytes]]:
-        """Sends a note. Returns those of the machines that have made the same call."""
-        shares = self.shares
-        own = _NoteHead(
-            [shares.seed, topic],
-            shares.own_rows,
-            self._inputs(),
-            self._generators,
-            scalars,
-            str(dtype),
-        )
-        text = json.dumps(own).encode()
-        notes = {}
-        checksums = {shares.machine: self._generators}
-        for machine, note in self._peers.swap(
-            b"".join([_LENGTH.pack(len(text)), text, values])
-        ).items():
-            end = _LENGTH.size + _LENGTH.unpack_from(note)[0]
-            head = _read_head(note[_LENGTH.size : end])
-            if head is None or head.topic[1:] != own.topic[1:]:
-                continue
-            checksums[machine] = head.generators
-            if not _are_close(head.inputs, own.inputs):
-                self.has_same_inputs = False
-            elif head.topic == own.topic and tuple(head.rows) == shares.rows.get(machine):
-                notes[machine] = head, note[end:]
-        self._peers.compare_generators(checksums, self._device)
-        return notes
-
-    def _inputs(self) -> list[list[float]]:
-        earlier = (row for call in self._earlier_calls for row in call._inputs())
-        return [*earlier, *self._fingerprint.tolist()]
+    def _repeat_without_graph(self, machine: int, _: Repeats) -> list[Any]:
+        return _without_graphs(self._repeat(machine))
 
     def _repeat(self, machine: int) -> list[Any]:
         """Returns the outputs of a machine's rows, as that machine has computed them."""
         rows = self.shares.rows[machine]
 
         def rows_of(tensor: Tensor) -> Tensor:
-            if isinstance(tensor, Deferred) and is_split_output(tensor, self.shares):
-                earlier: Tensor = tensor.source.call._repeat(machine)[tensor.source.index]
-                return earlier
-            return select(tensor, rows)
+            if (origin := self._origins.get(id(tensor))) is None:
+                return select(tensor, rows)
+            earlier: Tensor = origin.call._repeat(machine)[origin.number]
+            return earlier
 
-        return flatten(self._call_again(rows_of, machine))[0]
+        return flatten(self._call_again(rows, rows_of, machine))[0]
 
-    def _call_again(self, rows_of: Callable[[Tensor], Tensor], machine: int) -> Any:
+    def _call_again(
+        self, rows: Positions, rows_of: Callable[[Tensor], Tensor], machine: int
+    ) -> Any:
         """Makes the call with a machine's random numbers, and leaves the module unchanged."""
         with ExitStack() as stack:
+            stack.enter_context(self._dispatch_keys())  # An operator may be waiting for the rows.
             stack.enter_context(self._peers.inside_call())
             stack.enter_context(self._own_generators(machine))
             stack.enter_context(_without_statistics(self._module))
             stack.enter_context(without_trace(self._module))
             stack.enter_context(self._autocast())
             stack.enter_context(eagerly())
-            return self._arguments.apply(self._call, rows_of)
+            return self._arguments.apply(self._call, rows, rows_of)
 
     # The backward pass.
 
     def add_gradients(self, factors: Mapping[int, float], params: Sequence[Tensor]) -> None:
         """Repeats some machines' passes, and adds their gradients times a factor to `params`."""
         grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
-        gradients = self._backward.gradients
-        for machine, rows in self.shares.rows.items() if gradients else ():
+        for machine in self.shares.rows if self._backward.gradients else ():
+            with torch.no_grad():
+                seeds = self._backward.gradients_of(machine)
             with torch.enable_grad():
                 outputs = self._repeat(machine)
-            seeds = [self._backward.part_of(g, n, machine, rows) for n, g in gradients.items()]
-            grads = grad([outputs[n] for n in gradients], params, seeds, allow_unused=True)
+            grads = grad([outputs[n] for n in seeds], params, [*seeds.values()], allow_unused=True)
             for p, each in zip(params, grads, strict=True):
                 if each is not None:
                     p.grad = torch.zeros_like(p) if p.grad is None else p.grad
@@ -344,7 +281,11 @@ class SplitCall:
 
     def forget_gradients(self) -> None:
         """Discards the gradients of the backward passes so far."""
-        self._backward.gradients = {}
+        self._backward.gradients.clear()
+
+
+def _without_graphs(outputs: Sequence[Any]) -> list[Any]:
+    return [with_rows_outermost(t.detach()) if torch.is_tensor(t) else t for t in outputs]
 
 
 class _Backward:
@@ -352,47 +293,65 @@ class _Backward:
 
     Attributes:
         factors: for each scalar, the factor with which each machine's value enters it.
-        gradients: each whole output's gradient, summed over the passes since the last exchange.
+        gradients: each whole output's gradient in each pass since the last exchange. Of a gradient
+            that is split itself, only the source is kept.
     """
 
-    def __init__(self, shares: Shares, all_rows: int) -> None:
+    def __init__(self, shares: Shares) -> None:
         self.factors: dict[int, dict[int, float]] = {}
-        self.gradients: dict[int, Tensor] = {}
+        self.gradients: dict[int, list[Tensor | Source]] = defaultdict(list)
         self._shares = shares
-        self._all_rows = all_rows
 
     def pass_back(self, index: int, gradient: Tensor) -> Tensor:
         """Returns the gradient for this machine's part of an output, given that of the whole."""
-        earlier = self.gradients.get(index)
-        self.gradients[index] = gradient.detach() + (0 if earlier is None else earlier)
         shares = self._shares
-        return self.part_of(gradient, index, shares.machine, shares.own_rows) / shares.fraction
+        rows = split_rows_of(gradient)
+        # A gradient that gets a graph of its own must pass through autograd.
+        if rows and rows.part and rows.shares.match(shares) and not torch.is_grad_enabled():
+            self.gradients[index].append(rows.part.source)
+            return rows.part.own / shares.fraction
+        self.gradients[index].append(snapshot(gradient))
+        return self._part_of(gradient, index, shares.machine, shares.own_rows) / shares.fraction
 
-    def part_of(self, gradient: Tensor, index: int, machine: int, rows: Positions) -> Tensor:
-        """Returns what a machine's rows get of a whole output's gradient."""
+    def gradients_of(self, machine: int) -> dict[int, Tensor]:
+        """Returns the gradient for a machine's part of each output, summed over the passes."""
+        repeats: Repeats = {}
+        rows = self._shares.rows[machine]
+
+        def part_of(index: int, gradient: Tensor | Source) -> Tensor:
+            if isinstance(gradient, Source):
+                return gradient.repeat(machine, repeats)
+            return self._part_of(gradient, index, machine, rows)
+
+        return {
+            index: torch.stack([part_of(index, each) for each in gradients]).sum(0)
+            for index, gradients in self.gradients.items()
+        }
+
+    def _part_of(self, gradient: Tensor, index: int, machine: int, rows: Positions) -> Tensor:
         if index in self.factors:
             return gradient * self.factors[index].get(machine, 0.0)
-        return select(gradient, rows, len(gradient) // self._all_rows)
+        return select(gradient, rows, len(gradient) // self._shares.all_rows)
 
 
-class _Source(NamedTuple):
-    """The call that has returned a `Deferred`, that output's index, and this machine's rows."""
+class _Origin(NamedTuple):
+    """The call that has returned a tensor, that output's number, and this machine's rows."""
 
     call: SplitCall
-    index: int  # type: ignore[assignment]
+    number: int
     own: Tensor
 
 
-def is_split_output(tensor: Any, shares: Shares) -> bool:
-    """Returns whether a tensor is the unchanged output of a call with the same rows.
+def origin_of(tensor: Tensor, shares: Shares) -> _Origin | None:
+    """Returns the origin of a tensor that is the unchanged output of a call with the same rows.
 
     A machine then has its rows of that tensor already, with their graph.
     """
-    if not isinstance(tensor, Deferred) or version_of(tensor):
-        return False
-    earlier = tensor.source.call.shares
-    has_one_per_row = len(tensor.source.own) == len(shares.own_rows)
-    return has_one_per_row and (earlier.rows, earlier.own_rows) == (shares.rows, shares.own_rows)
+    if not isinstance(tensor, Deferred) or tensor.origin is None or version_of(tensor):
+        return None
+    origin: _Origin = tensor.origin
+    has_one_per_row = len(origin.own) == len(shares.own_rows)
+    return origin if has_one_per_row and origin.call.shares.match(shares) else None
 
 
 class _Whole(torch.autograd.Function):
@@ -426,22 +385,3 @@ def _without_statistics(module: nn.Module) -> Iterator[None]:
     finally:
         for layer in layers:
             vars(layer)["track_running_stats"] = True
-
-
-def _bytes_of_tensor(shape: Sequence[int], dtype: torch.dtype) -> int:
-    return math.prod(shape) * dtype.itemsize
-
-
-def _read_head(text: Bytes) -> _NoteHead | None:
-    """Returns None for a note of another kind, since the machines' scripts may have parted."""
-    try:
-        return _NoteHead(*json.loads(bytes(text)))
-    except (ValueError, TypeError):
-        return None
-
-
-def _are_close(first: Sequence[Sequence[float]], second: Sequence[Sequence[float]]) -> bool:
-    return len(first) == len(second) and all(
-        abs(total - other_total) <= INPUT_TOLERANCE * norm
-        for (total, norm), (other_total, _) in zip(first, second, strict=True)
-    )

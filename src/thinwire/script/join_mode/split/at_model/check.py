@@ -32,12 +32,12 @@ from thinwire.base import host
 from thinwire.base.private_apis.module_calls import (
     Call,
     flatten,
-    forward_hooks,
     outside_write_logs,
 )
-from thinwire.base.private_apis.torch import eagerly
+from thinwire.base.private_apis.torch import eagerly, version_of
 from thinwire.script.join_mode.split.at_model.dropout import WithoutDropout
-from thinwire.script.join_mode.split.at_model.rows import Arguments, Positions, select
+from thinwire.script.join_mode.split.at_model.hooks import hooks_in, is_harmless
+from thinwire.script.join_mode.split.at_model.rows import MIN_ROWS, Arguments, Positions, select
 from thinwire.script.join_mode.split.at_model.state import (
     Changes,
     generators_of,
@@ -49,7 +49,6 @@ from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
 from thinwire.script.join_mode.split.terms import LossGraph
 
-MIN_ROWS = 4
 MIN_EAGER_ROWS = 3
 """The fewest rows that have two parts of unequal size."""
 GRADIENT_ROWS = 8
@@ -68,7 +67,6 @@ GRADIENT_ENTRIES = 64
 """About this many entries of each parameter's gradient are compared."""
 DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
 MIXES_ROWS = "has outputs for a sample that depend on the other samples"
-HOOKS_OF_LIBRARIES = ("torch", "thinwire", "accelerate", "peft", "transformers", "lightning")
 
 
 class Kind(Enum):
@@ -89,6 +87,8 @@ class Layout(NamedTuple):
         is_random: whether the call uses torch's generators.
         form: the `loss_checksum` of the outputs; 0 if it may change with the rows.
         shapes_may_differ: whether the shape of a row's outputs may depend on the other rows.
+        parameters: the number of the module's parameters, which tells it from a submodule.
+        compiled_forms: the `loss_checksum` of each compiled graph, by the types of its nodes.
     """
 
     kinds: Sequence[Kind]
@@ -96,14 +96,12 @@ class Layout(NamedTuple):
     is_random: bool
     form: int
     shapes_may_differ: bool
+    parameters: int
+    compiled_forms: dict[tuple[type, ...], int]
 
 
 class NotAdditive(Exception):
-    """The parts of a call give something else than the whole call. The text says what."""
-
-
-class NotSeparable(NotAdditive):
-    """A call cannot even be made on some of the rows of its arguments."""
+    """A call fails on a part of its rows, or its parts do not add up. The text says why."""
 
 
 class _Pass(NamedTuple):
@@ -145,10 +143,9 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
         NotAdditive: the call cannot be split.
     """
     if arguments.rows < MIN_ROWS:
-        raise NotSeparable(f"gets no tensor with at least {MIN_ROWS} rows")
-    for hook in (hook for each in module.modules() for hook in forward_hooks(each)):
-        if getattr(hook, "__module__", "torch").partition(".")[0] not in HOOKS_OF_LIBRARIES:
-            raise NotSeparable("has a forward hook, which would see only a part")
+        raise NotAdditive(f"gets no tensor with at least {MIN_ROWS} rows")
+    if not all(map(is_harmless, hooks_in(module))):
+        raise NotAdditive("has a forward hook, which would see only a part")
     eager_rows = arguments.rows
     while True:
         with suppress(torch.OutOfMemoryError), _without_noise(module):
@@ -156,7 +153,7 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
         # Smaller tensors would split the cached blocks, which could then not be released.
         torch.cuda.empty_cache()
         if eager_rows == MIN_EAGER_ROWS:
-            raise NotSeparable("needs more GPU memory for its check than is free")
+            raise NotAdditive("needs more GPU memory for its check than is free")
         eager_rows = max(eager_rows // 2, MIN_EAGER_ROWS)
 
 
@@ -180,11 +177,13 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
         comparison.check_first_part(among_others, kinds)
     of_sample.check_gradients(kinds)
     if keeps_rows:  # The script could read that tensor, or add it to its loss.
-        raise NotSeparable("keeps a tensor of its samples beside its outputs")
+        raise NotAdditive("keeps a tensor of its samples beside its outputs")
     # The dropout that was switched off is random, too.
     has_dropout = passes.has_dropout or any(isinstance(m, DROPOUTS) for m in module.modules())
     form = passes.forms.pop() if len(passes.forms) == 1 else 0
-    return Layout(kinds, passes.divisors, passes.is_random or has_dropout, form, trace.reads_values)
+    parameters = len([*module.parameters()])
+    is_random = passes.is_random or has_dropout
+    return Layout(kinds, passes.divisors, is_random, form, trace.reads_values, parameters, {})
 
 
 @contextmanager
@@ -264,7 +263,7 @@ class _Passes:
             stack.enter_context(without_trace(self._module))
             stack.enter_context(self._without_dropout)
             stack.enter_context(trace.recording())
-            self._forward(lambda t: trace.add_rows(select(t.detach(), positions)))
+            self._forward(positions, trace.add_rows)
         self._dtypes = trace.dtypes
         return trace
 
@@ -281,7 +280,7 @@ class _Passes:
             stack.enter_context(seeded(self._generators, seed))
             changes = stack.enter_context(without_trace(self._module))
             stack.enter_context(self._without_dropout)
-            outputs = self._forward(lambda t: select(t.detach(), positions))
+            outputs = self._forward(positions)
             scalars = {n: t for n, t in enumerate(outputs) if torch.is_tensor(t) and not t.dim()}
             losses = {n: t for n, t in scalars.items() if t.requires_grad}
             gradients = {}
@@ -300,22 +299,44 @@ class _Passes:
 
     def _run_as_script(self, positions: Positions, seed: int) -> _Pass:
         # Where it can, this pass has the script's strides and modes, and so its compiled code.
-        is_batch = positions == tuple(range(self._arguments.rows))
         with ExitStack() as stack:
             stack.enter_context(seeded(self._generators, seed))
             changes = stack.enter_context(without_trace(self._module, self._changed_names))
             if self.has_dropout:
                 stack.enter_context(self._without_dropout)
-            outputs = self._forward(_copy if is_batch else lambda t: select(t.detach(), positions))
+            outputs = self._forward(positions)
         return _new_pass(outputs, {}, {}, changes)
 
-    def _forward(self, rows_of: Callable[[Tensor], Tensor]) -> list[Any]:
-        """Makes the call, and returns the leaves of its outputs."""
+    def _forward(
+        self, positions: Positions, mark: Callable[[Tensor], Tensor] = lambda tensor: tensor
+    ) -> list[Any]:
+        """Makes the call on copies of some rows, and returns the leaves of its outputs."""
+        is_batch = positions == tuple(range(self._arguments.rows))
+
+        def rows_of(tensor: Tensor) -> Tensor:
+            return mark(_copy(tensor) if is_batch else select(tensor.detach(), positions))
+
         states = [generator.get_state() for generator in self._generators]
-        result = self._arguments.apply(self._call, rows_of)
+        result = self._arguments.apply(
+            self._watched_call, positions, rows_of, lambda t: mark(_copy(t))
+        )
         pairs = zip(self._generators, states, strict=True)
         self.is_random |= not all(each.get_state().equal(state) for each, state in pairs)
         return flatten(result)[0]
+
+    def _watched_call(self, *args: Any, **kwargs: Any) -> Any:
+        """Makes the call, and refuses a write to its arguments, which only a copy would get."""
+
+        def contents() -> list[tuple[int, int]]:
+            leaves = flatten((args, kwargs))[0]
+            return [(id(each), version_of(each) if torch.is_tensor(each) else 0) for each in leaves]
+
+        before = contents()
+        result = self._call(*args, **kwargs)
+        is_returned = any(result is each for each in (*args, *kwargs.values()))
+        if not is_returned and contents() != before:
+            raise NotAdditive("writes to its arguments")
+        return result
 
     def _gradients(self, losses: dict[int, Tensor]) -> dict[int, Tensor]:
         samples = {}
@@ -350,10 +371,10 @@ class _Passes:
 def _reporting_failure() -> Iterator[None]:
     try:
         yield
-    except torch.OutOfMemoryError:
+    except (torch.OutOfMemoryError, NotAdditive):
         raise
     except Exception as error:
-        raise NotSeparable(f"fails on a part of its rows ({type(error).__name__})") from error
+        raise NotAdditive(f"fails on a part of its rows ({type(error).__name__})") from error
 
 
 def _copy(tensor: Tensor) -> Tensor:
@@ -410,7 +431,7 @@ class _Comparison(NamedTuple):
 
     def kinds(self) -> list[Kind]:
         if any(len(result.outputs) != len(self.whole.outputs) for result in self.results):
-            raise NotSeparable("returns a value for each row, instead of a tensor")
+            raise NotAdditive("returns a value for each row, instead of a tensor")
         return [self._kind_of(index) for index in range(len(self.whole.outputs))]
 
     def _kind_of(self, index: int) -> Kind:
@@ -431,7 +452,7 @@ class _Comparison(NamedTuple):
             raise NotAdditive("returns a statistic of its rows")
         per_row = len(whole) // sum(map(len, self.parts))
         if part_shapes != [(per_row * len(part), *whole_shape[1:]) for part in self.parts]:
-            raise NotSeparable("returns a tensor whose first dimension is not that of its input")
+            raise NotAdditive("returns a tensor whose first dimension is not that of its input")
         for piece, part in zip(pieces, self.parts, strict=True):
             expected = select(whole, part, per_row), select(again, part, per_row)
             if whole.is_floating_point() and not self._is_close(piece, *expected):
@@ -500,9 +521,7 @@ class _Comparison(NamedTuple):
                     is_same = not isinstance(whole, int | float | Tensor) or whole is piece
                     is_same = is_same or (not torch.is_tensor(whole) and whole == piece)
                 if not is_same:
-                    # An entry of a dictionary is a report to the script, and no state of the model.
-                    error = NotSeparable if name.endswith("]") else NotAdditive
-                    raise error(f"keeps `{name}`, which depends on the samples")
+                    raise NotAdditive(f"keeps `{name}`, which depends on the samples")
 
     def _is_close(self, found: Tensor, whole: Tensor, again: Tensor, slack: float = 1) -> bool:
         """Returns False only if an error is proven. An overflow proves nothing."""

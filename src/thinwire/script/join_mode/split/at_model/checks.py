@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable
-from typing import NamedTuple
+from collections.abc import Hashable
 from weakref import WeakKeyDictionary
 
-import torch
 from torch import nn
 
 from thinwire.base.heap import Wrapper
@@ -17,10 +15,9 @@ from thinwire.coordination.plans.cut import Cut
 from thinwire.script.join_mode.split.at_model.check import (
     Layout,
     NotAdditive,
-    NotSeparable,
     check_call,
 )
-from thinwire.script.join_mode.split.at_model.conditions import place_of_optional_term
+from thinwire.script.join_mode.split.at_model.hooks import UserHooks
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
@@ -30,41 +27,20 @@ MAX_CHECKS = 16
 """The number of kinds of call that are checked for each module. Any further one stays whole."""
 
 
-class Refusal(NamedTuple):
-    """Why a call is not split.
-
-    Args:
-        reason: for the log.
-        couples_rows: whether the parts could be computed, but did not add up.
-        whole_lengths: the first dimension of each argument that the parts were given whole.
-    """
-
-    reason: str
-    couples_rows: bool
-    whole_lengths: Collection[int]
-
-    def couples_samples(self, samples: int) -> bool:
-        """Returns whether the call needs the samples of a batch of this size together.
-
-        If the parts were given all samples, their rows were something else, such as the objects in
-        a detector's images. That says nothing about a loader's smaller batches.
-        """
-        return self.couples_rows and samples not in self.whole_lengths
-
-
 class CallChecks:
     """Knows which calls of which modules can be split.
 
     Attributes:
         cut: how the first call that can be split is divided; None if there is none.
-        refusal: why the first call that cannot be split is whole; None if there is none.
+        refusal: why the first call that cannot be split is whole; "" if there is none.
         seconds: the time that all checks have taken.
     """
 
     def __init__(self) -> None:
         self.cut: Cut | None = None
-        self.refusal: Refusal | None = None
+        self.refusal = ""
         self.seconds = 0.0
+        self._hooks = UserHooks()
         self._layouts: WeakKeyDictionary[nn.Module, dict[Hashable, Layout | None]] = (
             WeakKeyDictionary()
         )
@@ -72,7 +48,7 @@ class CallChecks:
     def layout_of(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         """Returns how a call is split, and checks it if it is the first of its kind."""
         layouts = self._layouts.setdefault(module, {})
-        signature = arguments.signature
+        signature = arguments.signature, self._hooks.ids_in(module)
         if signature in layouts or len(layouts) >= MAX_CHECKS:
             return layouts.get(signature)
         if not _is_checkable(module, arguments):
@@ -80,43 +56,36 @@ class CallChecks:
         has_batch_norm = any(isinstance(m, BATCH_NORMS) and m.training for m in module.modules())
         cut = choose_cut(Recipe(arguments.rows, has_batch_norm=has_batch_norm), machines=2)
         if cut.reason and arguments.rows > 1:  # This is not kept: a later batch may be larger.
-            too_few = NotSeparable(f"gets too few rows: {cut.reason.partition(', and')[0]}")
-            self._refuse(module, arguments, too_few)
+            self._refuse(module, f"gets too few rows: {cut.reason.partition(', and')[0]}")
             return None
         layout = layouts[signature] = self._check(module, call, arguments)
-        is_first = not any(torch.is_tensor(t) and t.requires_grad for t in arguments.leaves)
+        is_first = not any(tensor.requires_grad for tensor in arguments.tensors)
         if layout is not None and is_first:
             self.cut = self.cut or cut
         return layout
 
     def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         if is_inside("torch.utils.checkpoint"):
-            self._refuse(module, arguments, NotSeparable("runs inside a checkpoint"))
+            self._refuse(module, "runs inside a checkpoint")
             return None
         start_time = REAL.monotonic()
         try:
-            layout = check_call(module, call, arguments)
-            # The source decides this, so that a machine that joins at another step agrees.
-            if layout.form and (place := place_of_optional_term(module)):
-                raise NotAdditive(f"adds a term to its loss only in some steps, in {place}")
-            return layout
+            return check_call(module, call, arguments)
         except NotAdditive as error:
-            self._refuse(module, arguments, error)
+            self._refuse(module, str(error))
             return None
         finally:
             self.seconds += REAL.monotonic() - start_time
 
-    def _refuse(self, module: nn.Module, arguments: Arguments, error: NotAdditive) -> None:
+    def _refuse(self, module: nn.Module, fault: str) -> None:
         place = source_line(next(frames_outside(())))
-        reason = f"the {type(module).__name__} that {place} calls {error}"
-        couples_rows = not isinstance(error, NotSeparable)
-        self.refusal = self.refusal or Refusal(reason, couples_rows, arguments.whole_lengths)
+        self.refusal = self.refusal or f"the {type(module).__name__} that {place} calls {fault}"
 
 
 def _is_checkable(module: nn.Module, arguments: Arguments) -> bool:
     """Returns False if a module has nothing to train, or tensors that are not ordinary yet."""
     params = [*module.parameters()]
-    tensors = filter(torch.is_tensor, (*params, *arguments.leaves))
+    tensors = (*params, *arguments.tensors)
     if any(map(nn.parameter.is_lazy, params)) or any(map(is_transformed, tensors)):
         return False
     # FSDP and DDP would take the check's passes for the script's.

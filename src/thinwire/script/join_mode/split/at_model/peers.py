@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import zip_longest
 from threading import current_thread, main_thread
 
 import torch
 
+from thinwire.base import host
 from thinwire.base.host import Bytes
+from thinwire.base.private_apis.torch import in_backward
 from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.join_mode.split.other_parts import OtherParts
-from thinwire.script.join_mode.watch.generators import load_states, saved_states
+from thinwire.script.join_mode.watch.generators import checksums_on, load_states, saved_states
 
 
 class CallPeers:
-    """Implements `Peers` in call.py, which documents the methods.
+    """Implements `Peers` in notes.py, which documents the methods.
 
     Args:
         step_sampler: tells whether this machine only passes through its steps.
@@ -25,10 +27,13 @@ class CallPeers:
 
     Attributes:
         depth: the number of split or checked calls that are running.
+        generators: see `Peers`.
     """
 
     def __init__(self, step_sampler: StepSampler, other_parts: OtherParts, is_trial: bool) -> None:
         self.depth = 0
+        self.generators: Sequence[int] = ()
+        self._device = host.CPU
         self._step_sampler = step_sampler
         self._other_parts = other_parts
         self._is_trial = is_trial
@@ -37,22 +42,30 @@ class CallPeers:
     def needs_no_values(self) -> bool:
         return self._step_sampler.skims or self._is_trial
 
-    def swap(self, note: bytes) -> Mapping[int, Bytes]:
-        notes = self._other_parts.swap(note) if current_thread() is main_thread() else {}
-        return {m: data for m, data in notes.items() if m != self._step_sampler.machine}
+    @property
+    def may_wait(self) -> bool:
+        return current_thread() is main_thread() and not in_backward()
 
-    def compare_generators(
-        self, checksums: Mapping[int, Sequence[int]], device: torch.device
-    ) -> None:
+    def call_begins(self, device: torch.device) -> None:
+        self._device = device
+        self.generators = checksums_on(device)
+
+    def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
+        collect = self._other_parts.post(note) if self.may_wait else dict
+        machine = self._step_sampler.machine
+        return lambda: {other: data for other, data in collect().items() if other != machine}
+
+    def compare_generators(self, others: Mapping[int, Sequence[int]]) -> None:
         # All machines get the first one's random numbers, so that they draw the same batches.
         # A machine that computes on its CPU has no checksum of a GPU's generator.
-        if all(len({*column} - {None}) < 2 for column in zip_longest(*checksums.values())):
+        columns = zip_longest(self.generators, *others.values())
+        if all(len({*column} - {None}) < 2 for column in columns):
             return
-        first = min(checksums)
+        first = min(self._step_sampler.machine, *others)
         is_first = first == self._step_sampler.machine
-        states = self.swap(saved_states(device) if is_first else bytes(4))
+        states = self.post(saved_states(self._device) if is_first else bytes(4))()
         if first in states:
-            load_states(states[first], device)
+            load_states(states[first], self._device)
 
     @contextmanager
     def inside_call(self) -> Iterator[None]:

@@ -1,0 +1,198 @@
+"""A tensor whose values are computed later, built on torch's private dispatcher."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import cache, partial
+from typing import Any, NamedTuple, Protocol, Self
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+
+class Operator(NamedTuple):
+    """One of torch's operators, below autograd and autocast.
+
+    Args:
+        call: runs it, and takes all arguments by their names.
+        name: its name without the overload, such as "sum"; "" for an extension's.
+        parameters: the names of its arguments.
+        defaults: their default values.
+        is_view: whether its results share the memory of its first argument.
+        is_mutable: whether it writes to an argument.
+        is_pointwise: whether each result is a fixed function of the elements at its position.
+    """
+
+    call: Callable[..., Any]
+    name: str
+    parameters: tuple[str, ...]
+    defaults: dict[str, Any]
+    is_view: bool
+    is_mutable: bool
+    is_pointwise: bool
+
+
+@cache
+def _operator_of(overload: Any) -> Operator:
+    schema = overload._schema
+    namespace, _, name = schema.name.partition("::")
+    tags = overload.tags
+    return Operator(
+        call=overload,
+        name=name if namespace == "aten" else "",
+        parameters=tuple(each.name for each in schema.arguments),
+        defaults={a.name: a.default_value for a in schema.arguments if a.has_default_value()},
+        is_view=overload.is_view,
+        is_mutable=schema.is_mutable,
+        is_pointwise=torch.Tag.pointwise in tags and torch.Tag.nondeterministic_seeded not in tags,
+    )
+
+
+def tensors_among(arguments: dict[str, Any]) -> list[Tensor]:
+    """Returns the tensors among an operator's arguments."""
+    values = [*arguments.values()]
+    values += [item for value in values if type(value) is list for item in value]
+    return [value for value in values if isinstance(value, Tensor)]
+
+
+class Values(Protocol):
+    """Provides the values of a `Deferred`."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `shared` has nothing left to compute."""
+
+    def shared(self) -> Tensor:
+        """Returns the values, in the memory that all views and all writes use."""
+
+    def read(self) -> Tensor:
+        """Returns the values for an operator that only reads them. They may be a copy."""
+
+    def defer(self, operator: Operator, arguments: dict[str, Any]) -> Any:
+        """Returns an operator's result without these values; None if it needs them."""
+
+
+class Deferred(Tensor):
+    """A tensor whose values are provided when an operator first needs them.
+
+    Its shape, its dtype and its place in the autograd graph are known from the start. Autograd
+    treats it as any other tensor, so hooks, views and writes in place keep their meaning.
+
+    Attributes:
+        provider: provides the values. It must not refer to any `Deferred`, since the graph may hold
+            it, and Python cannot collect a cycle through the graph.
+        origin: whatever its creator wants to know about it later; None by default.
+    """
+
+    provider: Values
+    origin: Any = None
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def __new__(cls, provider: Values, shape: tuple[int, ...], like: Tensor) -> Self:
+        """Returns a tensor with the strides, the dtype and the device of `like`."""
+        tensor: Self = Tensor._make_wrapper_subclass(
+            cls, shape, like.stride(), like.storage_offset(), dtype=like.dtype, device=like.device
+        )
+        tensor.provider = provider
+        return tensor
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Defers an operator, or runs it on the values."""
+        operator = _operator_of(func)
+        arguments = dict(zip(operator.parameters, args, strict=False), **kwargs or {})
+        unknown = next(filter(is_unknown, tensors_among(arguments)), None)
+        if isinstance(unknown, Deferred):
+            result = unknown.provider.defer(operator, arguments)
+            if result is not None:
+                return result
+        # An extension's schema may not show a write, and those of the collectives do not.
+        only_reads = operator.name and not (operator.is_view or operator.is_mutable)
+        values_of = _read if only_reads else _shared
+        for name, value in arguments.items():
+            if type(value) is Deferred:
+                arguments[name] = values_of(value)
+            elif type(value) is list:
+                arguments[name] = [values_of(v) if type(v) is Deferred else v for v in value]
+        return func(**arguments)
+
+    def expose_memory(self) -> None:
+        """Gives this tensor the memory of its values, which C++ code may read directly."""
+        torch._functionalize_unsafe_set(self, self.provider.shared())  # type: ignore[attr-defined, unused-ignore]
+
+    # These read a tensor's memory without an operator, or refuse a subclass.
+
+    def data_ptr(self) -> int:
+        """Returns the address of the values."""
+        return self.provider.shared().data_ptr()
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Returns the memory of the values."""
+        return self.provider.shared().untyped_storage()
+
+    def tolist(self) -> Any:
+        """Returns the values as lists."""
+        return self.provider.read().tolist()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        """Returns the values as an array."""
+        return self.provider.shared().numpy(force=force)
+
+    def __dlpack__(self, **options: Any) -> Any:
+        return self.provider.shared().__dlpack__(**options)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+        return repr(plain(self))
+
+    def __format__(self, specification: str) -> str:
+        return format(plain(self), specification)
+
+    def __deepcopy__(self, memo: Any) -> Tensor:
+        return self.provider.read().clone()
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.provider.shared().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+
+def _shared(tensor: Deferred) -> Tensor:
+    return tensor.provider.shared()
+
+
+def _read(tensor: Deferred) -> Tensor:
+    return tensor.provider.read()
+
+
+def is_unknown(value: Any) -> bool:
+    """Returns whether a value is a `Deferred` whose values have yet to be provided."""
+    return type(value) is Deferred and not value.provider.is_known
+
+
+class _Plain(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, tensor: Deferred) -> Tensor:
+        return tensor.provider.shared().data
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Any:
+        return gradients
+
+
+def plain[T](value: T) -> T:
+    """Replaces each `Deferred` in nested containers by a plain tensor with its memory and graph."""
+    replaced: T = tree_map_only(Deferred, _Plain.apply, value)
+    return replaced
+
+
+def present_dispatch_keys() -> Callable[[], AbstractContextManager[Any]]:
+    """Returns what restores this thread's state of autograd and autocast inside an operator."""
+    included = torch._C._dispatch_tls_local_include_set()
+    excluded = torch._C._dispatch_tls_local_exclude_set()
+    return partial(torch._C._ForceDispatchKeyGuard, included, excluded)
+
+
+def without_autocast() -> AbstractContextManager[Any]:
+    """Returns a context that switches autocast off on all devices."""
+    return torch._C._DisableAutocast()  # type: ignore[attr-defined, no-any-return, unused-ignore]
