@@ -2,13 +2,14 @@
 
 import re
 import subprocess
+import sysconfig
 from pathlib import Path
 
 import pytest
 
 from tests.cli.test_run_join import kill_group, line_with
 from tests.helpers import forked
-from tests.script.test_synchronous import ended, machines, run, warnings_in  # noqa: F401
+from tests.script.test_synchronous import ended, machines, run, thinwire, warnings_in  # noqa: F401
 
 pytestmark = pytest.mark.network
 AT_MODEL = r"split the \d+ rows of each call of the model"
@@ -83,6 +84,24 @@ def test_a_machine_without_the_first_ones_way_is_refused(looking):
     assert "--batch split" in second.communicate(timeout=120)[1]
     assert second.returncode
     kill_group(first.pid)
+
+
+def test_a_run_continues_with_the_other_way(run):  # noqa: F811
+    run.style = "accelerate"
+    run.steps = 60
+    Path("held").touch()
+    options = "--sync gradients --min-bits 16"
+    first = run.listen(f"--machines 2 --batch split {options}")
+    second = run.join(f"--batch split {options}")
+    for _ in range(12):
+        line_with("computed", first.stdout)
+    thinwire("stop", "run")
+    ended(first, second)
+    Path("held").unlink()
+    outputs, logs = ended(run.listen(f"--machines 2 --continue {options}"), run.join(options))
+    assert "new experiment" not in logs[0], logs
+    assert all(output.count("computed 6") > 60 for output in outputs)
+    assert run.distance(0, 1) < 0.003
 
 
 DETECTOR = """
@@ -350,6 +369,33 @@ def test_a_compiled_loss_gets_plain_outputs(run):  # noqa: F811
     options = "--sync gradients --min-bits 16"
     _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
     assert "16 rows of each call" in logs[0], logs
+    assert run.distance(0, 1) < 0.002
+
+
+EXTENSION = """
+#include <ATen/core/Tensor.h>
+#include <torch/csrc/utils/pybind.h>
+PYBIND11_MODULE(extension, m) {
+  m.def("last", [](at::Tensor x) { return x.data_ptr<float>()[x.numel() - 1]; });
+}
+"""
+
+
+@pytest.mark.exhaustive
+def test_an_extension_reads_the_memory_of_whole_outputs(run):  # noqa: F811
+    from torch.utils import cpp_extension
+
+    Path("extension.cpp").write_text(EXTENSION)
+    includes = [*cpp_extension.include_paths(), sysconfig.get_paths()["include"]]
+    (libraries,) = cpp_extension.library_paths()
+    options = [f"-I{each}" for each in includes] + [f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
+    command = ["g++", "-std=c++20", "-shared", "-fPIC", "extension.cpp", "-o", "extension.so"]
+    subprocess.run([*command, *options, "-ltorch_python", "-ltorch_cpu", "-lc10"], check=True)
+    script = COSTS.replace("out[:, 0]", "(out - extension.last(out))")
+    Path("train.py").write_text(script.replace("import torch\n", "import torch, extension\n"))
+    options = "--sync gradients --min-bits 16"
+    _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert "Traceback" not in logs[0], logs
     assert run.distance(0, 1) < 0.002
 
 

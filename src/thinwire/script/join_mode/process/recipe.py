@@ -52,6 +52,9 @@ SIZE = "the size of the training data"
 SYSTEM = "the operating system"
 FILES = "the checksums of the data's files"
 """A mismatch in `SYSTEM` or `FILES` alone is no reason to refuse a machine."""
+CUT = "what is split"
+OPTION = "--batch split"
+"""Machines that train together must agree on `CUT` and `OPTION`, but a run may change them."""
 OF_DATA = ("training data", "of the data", "number of parameters", "last step")
 """Phrases that mark the differences which two operating systems can cause with the same files."""
 BETWEEN_SYSTEMS = (
@@ -93,11 +96,11 @@ class TrainingRecipe(NamedTuple):
         shape = data.division.shapes()[data.machine]
         facts = {
             SHAPE: " x ".join(map(str, (shape.ranks, shape.batch, shape.accumulates))),
-            "what is split": data.step_sampler.cut.in_words,
+            CUT: data.step_sampler.cut.in_words,
             SYSTEM: native.NAME,
         }
         if data.policy.can_split_at_model:  # The ways weight a machine's part in other units.
-            facts["--batch split"] = "given" if data.policy.accepts_parts else "not given"
+            facts[OPTION] = "given" if data.policy.accepts_parts else "not given"
         if data.is_elastic:
             method = [options.get(name) for name in ("preset", "arguments", "settings")]
             facts["the method of `thinwire run`"] = json.dumps(method, sort_keys=True)
@@ -124,6 +127,11 @@ class TrainingRecipe(NamedTuple):
     def with_files(self, files: Mapping[str, str]) -> TrainingRecipe:
         """Returns this recipe with other `Program.files`."""
         return self._replace(program=self.program._replace(files=files))
+
+    def without_split(self) -> TrainingRecipe:
+        """Returns the recipe that a later start of the run must have, too."""
+        facts = {name: value for name, value in self.facts.items() if name not in (CUT, OPTION)}
+        return self._replace(facts=facts)
 
     def resuming(self, earlier: TrainingRecipe | None) -> TrainingRecipe:
         """Returns the recipe of a process that has resumed, given the machine's previous one."""

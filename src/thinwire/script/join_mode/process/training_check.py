@@ -90,6 +90,7 @@ class TrainingCheck:
             elif started_machines() is not None:
                 recipe = recipe._replace(inputs=HostInputs(needed=needed_files()))
             earlier = drive(read_recipe(number, identity.machine))
+            earlier = earlier and earlier.without_split()
             if not steps and self._data.division.splits_steps:
                 self._check_same_beginning(_why_other_beginning(recipe, earlier, number), optimizer)
             if steps or number:  # The script has resumed.

@@ -5,6 +5,7 @@ An operator that an extension registers passes through torch's dispatcher, and n
 
 from __future__ import annotations
 
+import atexit
 import sys
 from collections.abc import Callable
 from types import BuiltinFunctionType
@@ -41,3 +42,4 @@ def watch_extensions(notify: Callable[[], None]) -> None:
     monitoring.use_tool_id(TOOL, "thinwire")
     monitoring.register_callback(TOOL, monitoring.events.CALL, never_compiled(call_begins))
     monitoring.set_events(TOOL, monitoring.events.CALL)
+    atexit.register(monitoring.set_events, TOOL, monitoring.events.NO_EVENTS)
