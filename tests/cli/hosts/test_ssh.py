@@ -29,13 +29,15 @@ Path("seen.json").write_text(json.dumps([sys.argv[1:], os.environ.get("WIDTH")])
 torch.manual_seed(0)
 x = torch.randn(24 * STEPS, 8)
 model = torch.nn.Linear(8, 1)
+forward = model.forward
+model.forward = lambda x: globals().update(computed=len(x)) or forward(x)
 optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=0.5)
 for step, batch in enumerate(torch.utils.data.DataLoader(x, 24), 1):
     optimizer.zero_grad()
     (model(batch) - batch.sum(1, keepdim=True)).square().mean().backward()
     optimizer.step()
-    print(f"step {step} with {len(batch)}", flush=True)
-    time.sleep(0.01 * len(batch) * Path(HELD).exists())
+    print(f"step {step} with {computed}", flush=True)
+    time.sleep(0.01 * computed * Path(HELD).exists())
 torch.save(model.weight.detach(), "model.pt")
 """
 PREPARE = """

@@ -12,7 +12,7 @@ from tests.integration.cuda.runs import SCRIPTS, Run
 SYNCHRONOUS = ("--sync", "gradients", "--speed", "1", "--min-bits", "16")
 
 
-@pytest.mark.parametrize("kind", ["passes", "step"])
+@pytest.mark.parametrize("kind", ["passes", "step", "late step"])
 def test_a_captured_graph_trains_on_whole_batches(host: Host, kind: str) -> None:
     run = Run(host, "default", (1, 1), ["graphed.py", kind], SYNCHRONOUS)
     alone = host.start([python(), SCRIPTS / "graphed.py", host.folder, kind], run.cards[0])
@@ -26,7 +26,8 @@ def test_a_captured_graph_trains_on_whole_batches(host: Host, kind: str) -> None
 
 
 def test_a_graph_of_a_cut_batch_is_refused(host: Host) -> None:
-    run = Run(host, "default", (1, 1), ["graphed.py", "late step"], SYNCHRONOUS)
+    options = *SYNCHRONOUS, "--batch", "split"
+    run = Run(host, "default", (1, 1), ["graphed.py", "late step"], options)
     first, _ = run.start_all()
     assert first.process.wait(PATIENCE)
     assert "has already been cut to this machine's part" in first.output

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from thinwire.base.private_apis.torch import in_backward
-from thinwire.script.join_mode.split.at_model.call import SplitCall
+from thinwire.script.join_mode.split.at_model.call import SplitCall, origin_of
 from thinwire.script.join_mode.split.at_model.notes import Notes
 from thinwire.script.join_mode.split.at_model.outputs import Shares
 from thinwire.script.join_mode.split.at_model.rows import Arguments
@@ -68,6 +68,8 @@ class Machine:
         rows = self._rows
         division = rows, sum(map(len, rows.values())), rows[self.number], self.fraction
         shares = Shares(self.number, *division, len(self.calls), self._step)
+        if any(t.requires_grad and not origin_of(t, shares) for t in args):
+            return module(*args)
         layout = self._layouts[type(module)]
         arguments = Arguments(args, {})
         self.calls.append(SplitCall(module, module, arguments, layout, shares, self, self.notes))

@@ -42,14 +42,16 @@ def is_bare_metal() -> bool:
     return False
 
 
-def libraries_that_link_to(symbol: str) -> Iterator[Path]:
-    """Yields the loaded libraries that have a symbol, or link to a library that has it."""
+def libraries_that_link_to(symbol: str) -> list[Path]:
+    """Returns the loaded libraries that have a symbol, or link to a library that has it."""
+    libraries: list[Path] = []
     if sys.platform == "linux":
         lines = Path("/proc/self/maps").read_text(errors="surrogateescape").splitlines()
         for path in {line.split(maxsplit=5)[-1] for line in lines if ".so" in line}:
             with suppress(OSError):
                 if hasattr(ctypes.CDLL(path, os.RTLD_NOLOAD), symbol):
-                    yield Path(path)
+                    libraries.append(Path(path))
+    return libraries
 
 
 @cache

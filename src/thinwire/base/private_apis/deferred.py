@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol, Self
 
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_map_only
 
 
@@ -22,6 +23,7 @@ class Operator(NamedTuple):
         defaults: their default values.
         is_view: whether its results share the memory of its first argument.
         is_mutable: whether it writes to an argument.
+        changes_shape: whether it makes its first argument another view, as `squeeze_` does.
         is_pointwise: whether each result is a fixed function of the elements at its position.
     """
 
@@ -31,6 +33,7 @@ class Operator(NamedTuple):
     defaults: dict[str, Any]
     is_view: bool
     is_mutable: bool
+    changes_shape: bool
     is_pointwise: bool
 
 
@@ -38,7 +41,8 @@ class Operator(NamedTuple):
 def _operator_of(overload: Any) -> Operator:
     schema = overload._schema
     namespace, _, name = schema.name.partition("::")
-    tags = overload.tags
+    tags = set(overload.tags)
+    irregular = {torch.Tag.nondeterministic_seeded, torch.Tag.data_dependent_output}
     return Operator(
         call=overload,
         name=name if namespace == "aten" else "",
@@ -46,7 +50,8 @@ def _operator_of(overload: Any) -> Operator:
         defaults={a.name: a.default_value for a in schema.arguments if a.has_default_value()},
         is_view=overload.is_view,
         is_mutable=schema.is_mutable,
-        is_pointwise=torch.Tag.pointwise in tags and torch.Tag.nondeterministic_seeded not in tags,
+        changes_shape=torch.Tag.inplace_view in tags,
+        is_pointwise=torch.Tag.pointwise in tags and tags.isdisjoint(irregular),
     )
 
 
@@ -74,6 +79,23 @@ class Values(Protocol):
         """Returns an operator's result without these values; None if it needs them."""
 
 
+class _Known:
+    """Values that have been provided. It implements `Values`, which documents the methods."""
+
+    is_known = True
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._tensor = tensor
+
+    def shared(self) -> Tensor:
+        return self._tensor
+
+    read = shared
+
+    def defer(self, operator: Operator, arguments: dict[str, Any]) -> None:
+        return None
+
+
 class Deferred(Tensor):
     """A tensor whose values are provided when an operator first needs them.
 
@@ -84,18 +106,25 @@ class Deferred(Tensor):
         provider: provides the values. It must not refer to any `Deferred`, since the graph may hold
             it, and Python cannot collect a cycle through the graph.
         origin: whatever its creator wants to know about it later; None by default.
+        bypass_error: if some of its gradient bypasses it, the error for a script that asks for it.
     """
 
     provider: Values
     origin: Any = None
+    bypass_error: Callable[[], Exception] | None = None
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
     def __new__(cls, provider: Values, shape: tuple[int, ...], like: Tensor) -> Self:
         """Returns a tensor with the strides, the dtype and the device of `like`."""
-        tensor: Self = Tensor._make_wrapper_subclass(
-            cls, shape, like.stride(), like.storage_offset(), dtype=like.dtype, device=like.device
-        )
+        layout = shape, like.stride(), like.storage_offset()
+        make = partial(Tensor._make_wrapper_subclass, dtype=like.dtype, device=like.device)
+        tensor: Self
+        if torch.is_inference_mode_enabled():
+            with torch.inference_mode(False):  # It may be a view of a normal tensor.
+                tensor = make(cls, *layout)
+        else:
+            tensor = make(cls, *layout)
         tensor.provider = provider
         return tensor
 
@@ -104,6 +133,12 @@ class Deferred(Tensor):
         """Defers an operator, or runs it on the values."""
         operator = _operator_of(func)
         arguments = dict(zip(operator.parameters, args, strict=False), **kwargs or {})
+        if operator.changes_shape and type(target := arguments["self"]) is Deferred:
+            # Other tensors may share the provider, and keep their shapes.
+            view = target.provider.shared().data
+            func(**plain(arguments) | {"self": view})
+            target.provider = _Known(view)
+            return return_and_correct_aliasing(func, args, kwargs or {}, view)  # type: ignore[no-untyped-call]
         unknown = next(filter(is_unknown, tensors_among(arguments)), None)
         if isinstance(unknown, Deferred):
             result = unknown.provider.defer(operator, arguments)
@@ -122,6 +157,26 @@ class Deferred(Tensor):
     def expose_memory(self) -> None:
         """Gives this tensor the memory of its values, which C++ code may read directly."""
         torch._functionalize_unsafe_set(self, self.provider.shared())  # type: ignore[attr-defined, unused-ignore]
+
+    @property
+    def has_watched_gradient(self) -> bool:
+        """Whether a hook or `retain_grad` waits for this tensor's gradient."""
+        return bool(self._backward_hooks) or self.retains_grad
+
+    def require_gradient(self) -> None:
+        """Raises `bypass_error`, if there is one."""
+        if self.bypass_error is not None:
+            raise self.bypass_error()
+
+    def register_hook(self, hook: Any) -> Any:
+        """See `Tensor.register_hook`."""
+        self.require_gradient()
+        return super().register_hook(hook)  # type: ignore[no-untyped-call]
+
+    def retain_grad(self) -> None:
+        """See `Tensor.retain_grad`."""
+        self.require_gradient()
+        super().retain_grad()
 
     # These read a tensor's memory without an operator, or refuse a subclass.
 

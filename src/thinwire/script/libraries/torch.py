@@ -20,7 +20,7 @@ from thinwire.base.command import ON_CONNECT, command_options, starting_loader_w
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
 from thinwire.base.platforms import native
-from thinwire.base.private_apis.deferred import plain
+from thinwire.base.private_apis.deferred import Deferred, plain
 from thinwire.base.private_apis.torch import (
     around_ddp_forward,
     around_new_workers,
@@ -230,6 +230,8 @@ def _watch_backward() -> None:
         takeover.backward_begins(torch.distributed)
         if not (is_join_mode or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
+        if kwargs.get("inputs") is not None:
+            _require_gradients(_as_list(kwargs["inputs"]))
         newest = _FOLLOWERS[-1] if _FOLLOWERS else follower()
         _uncompiled()(newest.backward_begins, tensors)
         try:
@@ -413,6 +415,7 @@ def _call_grad(call: functools.partial[Any]) -> Any:
     arguments = dict(zip(GRAD_ARGUMENTS, call.args, strict=False)) | call.keywords
     outputs = _as_list(arguments.get("outputs"))
     inputs = _as_list(arguments.get("inputs"))
+    _require_gradients(inputs)
     if len(outputs) != 1 or not all(isinstance(t, torch.Tensor) for t in (*outputs, *inputs)):
         return call()
     (loss,) = outputs
@@ -422,6 +425,12 @@ def _call_grad(call: functools.partial[Any]) -> Any:
     if loss.numel() != 1 or transform_depth(loss) != int(bool(keeps_graph)):
         return call()
     return joined_world().grad_is_called(call, loss, inputs)
+
+
+def _require_gradients(inputs: list[Any]) -> None:
+    for tensor in inputs:
+        if isinstance(tensor, Deferred):
+            tensor.require_gradient()
 
 
 def _as_list(value: Any) -> list[Any]:

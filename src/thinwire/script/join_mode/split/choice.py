@@ -283,13 +283,13 @@ class SplitChoice:
         self._step_sampler.use_cut(training.one_machine)
         self.keep_batches(reason)
 
-    def pass_is_captured(self, has_cut_batch: bool) -> None:
+    def pass_is_captured(self) -> None:
         """Keeps all further batches whole, since a graph is replayed with the rows of its capture.
 
         Raises:
             ConfigError: those rows may be a part of a batch, which no replay would complete.
         """
-        if has_cut_batch and self._policy.is_synchronous:
+        if isinstance(self.split, LoaderSplit) and self._policy.is_synchronous:
             raise ConfigError(CAPTURED_PART)
         self._has_captured_pass = True
         self.follow(self._loader_cut)

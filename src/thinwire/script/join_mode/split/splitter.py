@@ -154,7 +154,7 @@ class StepSplitter:
 
     def pass_is_captured(self) -> None:
         """Runs when the script captures a backward pass in a CUDA graph."""
-        self.choice.pass_is_captured(has_cut_batch=bool(self.cutting_sweeps))
+        self.choice.pass_is_captured()
 
     # Parts.
 

@@ -25,6 +25,7 @@ from thinwire.base import host
 from thinwire.base.private_apis.deferred import Deferred, present_dispatch_keys
 from thinwire.base.private_apis.module_calls import Call, flatten, unflatten
 from thinwire.base.private_apis.torch import eagerly, version_of
+from thinwire.errors import ConfigError
 from thinwire.script.join_mode.split.at_model.check import Kind, Layout, loss_checksum, weight_of
 from thinwire.script.join_mode.split.at_model.notes import Notes, Peers
 from thinwire.script.join_mode.split.at_model.outputs import (
@@ -46,6 +47,12 @@ from thinwire.script.join_mode.split.at_model.rows import (
 from thinwire.script.join_mode.split.at_model.state import generators_of, seeded, without_trace
 from thinwire.script.join_mode.split.terms import LossGraph
 from thinwire.script.join_mode.watch.generators import derive_seed
+
+LATE_GRADIENT = (
+    "the script asks for the gradient of a module's output, which it has already passed to another "
+    "module. Each machine has that gradient only for its own rows. Call retain_grad() on the "
+    "output before passing it on"
+)
 
 
 class _PartSummary(NamedTuple):
@@ -153,7 +160,11 @@ class SplitCall:
 
     def _own_rows_of(self, tensor: Tensor) -> Tensor:
         origin = self._origins.get(id(tensor))
-        return select(tensor, self.shares.own_rows) if origin is None else origin.own
+        if origin is None:
+            return select(tensor, self.shares.own_rows)
+        if isinstance(tensor, Deferred) and tensor.requires_grad:
+            tensor.bypass_error = partial(ConfigError, LATE_GRADIENT)
+        return origin.own
 
     def _own_generators(self, machine: int) -> AbstractContextManager[None]:
         """Gives a machine's rows their own dropout, and keeps the script's random numbers equal."""
@@ -345,11 +356,16 @@ class _Origin(NamedTuple):
 def origin_of(tensor: Tensor, shares: Shares) -> _Origin | None:
     """Returns the origin of a tensor that is the unchanged output of a call with the same rows.
 
-    A machine then has its rows of that tensor already, with their graph.
+    A machine then has its rows of that tensor already, with their graph. Their gradient bypasses
+    the tensor, so nothing may wait for it.
     """
     if not isinstance(tensor, Deferred) or tensor.origin is None or version_of(tensor):
         return None
     origin: _Origin = tensor.origin
+    if tensor.has_watched_gradient or tensor.requires_grad != origin.own.requires_grad:
+        return None
+    if not isinstance(tensor.provider, SplitRows) or tensor.provider.may_have_changed:
+        return None
     has_one_per_row = len(origin.own) == len(shares.own_rows)
     return origin if has_one_per_row and origin.call.shares.match(shares) else None
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -182,6 +182,7 @@ class Notes:
         self.traffic = Traffic()
         self._peers = peers
         self._tracked: list[_Tracked] = []
+        self._topics: Counter[int] = Counter()
         self._steps = 0
         # The note of the present backward pass, and what collects the answers once it is sent.
         self._draft: _Draft | None = None
@@ -197,6 +198,11 @@ class Notes:
                 _Tracked(ref(rows), ref(tensor), is_wanted and is_small, self._steps)
             )
         return tensor
+
+    def count(self, topic: int) -> int:
+        """Counts an operation. Returns how many of this step have had the same topic before."""
+        self._topics[topic] += 1
+        return self._topics[topic] - 1
 
     def tensors(self) -> list[Deferred]:
         """Returns the tensors of the latest steps that the script still has."""
@@ -263,6 +269,7 @@ class Notes:
     def step_ends(self) -> Traffic:
         """Returns the traffic of a step that has had its exchange."""
         self._steps += 1
+        self._topics.clear()
         kept = []
         for each in self._tracked:
             if (tensor := each.tensor()) is not None:

@@ -106,6 +106,9 @@ class Gatherer(Protocol):
     def track(self, tensor: Deferred, is_wanted: bool) -> Deferred:
         """Records a new tensor, and returns it. A wanted one is sent along with the next note."""
 
+    def count(self, topic: int) -> int:
+        """Counts an operation. Returns how many of this step have had the same topic before."""
+
     def gather(self, rows: SplitRows) -> None:
         """Calls `rows.fill`."""
 
@@ -129,6 +132,7 @@ class SplitRows:
 
     Attributes:
         part: `own` and `source`; None once the values have been gathered.
+        may_have_changed: whether the script may have written to the values.
     """
 
     def __init__(
@@ -142,6 +146,7 @@ class SplitRows:
         self.part: _Part | None = _Part(own, source)
         self.shares = shares
         self.view_of = view_of
+        self.may_have_changed = False
         self._gatherer = gatherer
         self._shape = (len(own) // len(shares.own_rows) * shares.all_rows, *own.shape[1:])
         self._whole: Tensor | None = None
@@ -159,6 +164,7 @@ class SplitRows:
 
     def shared(self) -> Tensor:
         """See `Values`."""
+        self.may_have_changed = True
         if self.view_of is None:
             return self.read()
         base, view = self.view_of
@@ -182,11 +188,12 @@ class SplitRows:
         """Assembles the values from each machine's rows."""
         assert self.part is not None
         own = self.part.own
-        if self.view_of is None:
-            whole = own.new_empty_strided(self._shape, own.stride())
-            self.part = None
-        else:
-            whole = own.new_empty(self._shape)
+        with torch.inference_mode(False):  # The script may use the values outside of that mode.
+            if self.view_of is None:
+                whole = own.new_empty_strided(self._shape, own.stride())
+                self.part = None
+            else:
+                whole = own.new_empty(self._shape)
         has_one_per_row = self._shape[0] == self.shares.all_rows
         by_row = whole if has_one_per_row else torch.unflatten(whole, 0, (self.shares.all_rows, -1))
         for machine, piece in pieces.items():
@@ -202,14 +209,20 @@ class SplitRows:
             return operator.call(**arguments | {"self": like})
         if operator.name in ALIASES:
             return self.new_tensor()
+        if self._whole is not None and not operator.is_view:  # A view that has travelled alone.
+            return None
         is_target = getattr(arguments.get("self"), "provider", None) is self
         if operator.is_mutable and (self._shares_memory or not is_target):
             return None
         rule = rule_for(operator, arguments, self.shares.all_rows) if all(self._shape) else None
         if rule is None or not self._can_follow(rule):
             return None
-        results = _Operation(operator, rule, self.shares).run()
+        operation = _Operation(operator, rule, self.shares)
+        if self.is_known:  # Its rows have come along with a pending operand.
+            return None
+        results = operation.run(self._gatherer.count)
         if operator.is_mutable:
+            self.may_have_changed = True
             (self.part,) = results.parts
             return arguments["self"]
         self._shares_memory |= operator.is_view
@@ -262,7 +275,9 @@ def split_rows_of(tensor: Tensor) -> SplitRows | None:
 
 
 def with_rows_outermost(own: Tensor) -> Tensor:
-    """Returns a dense tensor whose strides stay the same if it has more rows."""
+    """Returns a dense tensor without an offset, whose strides stay the same with more rows."""
+    if own.storage_offset():
+        return own.clone(memory_format=torch.contiguous_format)
     strides = own.stride()
     is_dense = not strides or (strides[0] * own.shape[0] == own.numel() and 0 not in strides)
     return own if is_dense else own.contiguous()
@@ -325,8 +340,8 @@ class _Operation:
         self._description.append(tensor.shape)
         return Rows(copy) if isinstance(value, Rows) else copy
 
-    def run(self) -> _Results:
-        """Runs the operation on this machine's rows."""
+    def run(self, count: Callable[[int], int]) -> _Results:
+        """Runs the operation on this machine's rows. See `Gatherer` for `count`."""
         own_parts = self._own_parts
         self._own_parts = {}
         results = self._run(self._shares.own_rows, own_parts.__getitem__)
@@ -335,6 +350,8 @@ class _Operation:
         batches = {id(each): each for lineage in lineages for each in lineage.batches}
         operands = {id(each): each for lineage in lineages for each in lineage.operands}
         topic = zlib.crc32(f"{self._operator.name} {self._description}".encode())
+        if self._operands:  # Two operations may differ only in the values of these.
+            topic = zlib.crc32(f"{topic} {count(topic)}".encode())
         if self._is_cast(own_parts.values(), tensors[0]):  # Autocast may run on one machine only.
             topic = next(iter(own_parts)).topic
         all_operands = (*(operands | self._operands).values(),)

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from thinwire.base import host
 from thinwire.base.platforms import linux
 from thinwire.base.private_apis.module_calls import AroundCall, Call
-from thinwire.base.private_apis.torch import has_called_compile, in_backward, is_capturing
+from thinwire.base.private_apis.torch import has_compiled, in_backward, is_capturing
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.step_sampler import StepSampler
@@ -181,7 +181,7 @@ class ModelSplit(Split):
         if not self._watches_extensions:
             self._watches_extensions = True
             watch_extensions(self._extension_is_called)
-        if Kind.MEAN in layout.kinds and has_called_compile():
+        if Kind.MEAN in layout.kinds and has_compiled():
             self.costs.compiled_call_runs_eagerly()
         self._calls.split = [*self._calls.split[-MAX_CALLS:], call]
         outputs = call.run()
