@@ -86,7 +86,7 @@ def test_a_machine_without_the_first_ones_way_is_refused(looking):
     kill_group(first.pid)
 
 
-def test_a_run_continues_with_the_other_way(run):  # noqa: F811
+def test_the_other_way_is_a_new_experiment_that_keeps_the_old_run(run):  # noqa: F811
     run.style = "accelerate"
     run.steps = 60
     Path("held").touch()
@@ -98,8 +98,8 @@ def test_a_run_continues_with_the_other_way(run):  # noqa: F811
     thinwire("stop", "run")
     ended(first, second)
     Path("held").unlink()
-    outputs, logs = ended(run.listen(f"--machines 2 --continue {options}"), run.join(options))
-    assert "new experiment" not in logs[0], logs
+    outputs, _ = ended(run.listen(f"--machines 2 {options}"), run.join(options))
+    assert any(Path().glob("run.old-*"))
     assert all(output.count("computed 6") > 60 for output in outputs)
     assert run.distance(0, 1) < 0.003
 
