@@ -53,8 +53,8 @@ LOGIN_TIMEOUT = 20.0
 MAX_LINE = 1 << 16
 MAX_SHOWN = 50
 """At most this many different errors and warnings of one host are shown."""
-REFUSAL = "thinwire: this machine is refused"
-_ERROR = re.compile(rf"(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)|{REFUSAL}")
+REFUSAL = "this machine is refused"
+_ERROR = re.compile(rf"(\[rank\d+\]: )?[\w.]*(Error|Exception)(: |$)|thinwire: {REFUSAL}")
 _PROBLEM = re.compile(
     rf"thinwire: .* \[[a-z-]+\]$|{_ERROR.pattern}|.*\d: \w*Warning: "
     r"|.{0,40}\b(ERROR|WARNING|CRITICAL)\b"

@@ -212,8 +212,10 @@ class _HostWatch:
 def _failure_of_host(hosts: Hosts, only_deaths: bool = False) -> str:
     """Describes a host that was refused, has died or, unless `only_deaths`, has failed."""
     for remote in hosts.remotes:
-        if remote.first_error.startswith(REFUSAL):
-            return f"{remote.name.login}: {remote.first_error.removeprefix('thinwire: ')}"
+        # A rank prints its refusal as an exception, behind its number and the exception's name.
+        _, refusal, reason = remote.first_error.partition(REFUSAL)
+        if refusal:
+            return f"{remote.name.login}: {refusal}{reason}"
     ended = [(r, code) for r, code in zip(hosts.remotes, hosts.wait(0), strict=True) if code]
     for remote, code in ended:
         if code == SSH_FAILED:
