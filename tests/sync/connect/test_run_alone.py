@@ -130,6 +130,37 @@ def test_a_state_has_all_that_changes_and_no_frozen_tensor() -> None:
     assert why.startswith("the frozen parameter '0.weight' of argument 1 has other values there")
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
+@pytest.mark.parametrize(
+    ("sender_dtype", "state_dtype"),
+    [(torch.bfloat16, torch.float32), (torch.float32, torch.bfloat16)],
+)
+def test_wide_optimizer_state_is_cast_only_with_its_weights(sender_dtype, state_dtype) -> None:
+    def objects(dtype):
+        model = nn.Linear(4, 1, bias=False, dtype=dtype)
+        return torch.optim.SGD(model.parameters(), momentum=0.9), model
+
+    sender = objects(sender_dtype)
+    optimizer, model = objects(torch.bfloat16)
+    momentum = torch.randn(1, 4)
+    sender[0].state[sender[1].weight]["momentum_buffer"] = momentum
+    Objects((optimizer, model)).load(Objects(sender).entries())
+    loaded = optimizer.state[model.weight]["momentum_buffer"]
+    torch.testing.assert_close(loaded, momentum.to(state_dtype), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("with_frozen", [False, True])
+def test_a_tied_weight_is_stored_once_and_a_frozen_one_only_for_an_export(with_frozen) -> None:
+    model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(3)))
+    model[1].weight = model[0].weight
+    model[2].requires_grad_(False)
+    entries = Objects((model, torch.optim.SGD(model.parameters()))).entries(with_frozen)
+    assert "model/0/0.weight" in entries
+    assert "model/0/1.weight" not in entries
+    assert ("model/0/2.weight" in entries) == with_frozen
+    assert entries["export/0"] == [{}, {"1.weight": "0.weight"}, with_frozen]
+
+
 def test_a_loop_without_an_optimizer_updates_by_hand_but_may_not_hide_one() -> None:
     model, optimizer = training()
     with tw.connect(model) as run:

@@ -8,7 +8,7 @@ nearly all elements.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 
 import numpy as np
 import torch
@@ -71,6 +71,12 @@ def shape_in(fingerprint: str) -> str:
 def is_absent(fingerprint: str) -> bool:
     """Returns whether a tensor is empty, as when a library has moved its values off the GPU."""
     return "0" in shape_in(fingerprint).split("x")
+
+
+def first_difference(local: Mapping[str, str], other: Mapping[str, str]) -> str | None:
+    """Returns the first name under which both sides have fingerprints that do not match."""
+    shared_names = (name for name in local if name in other)
+    return next((name for name in shared_names if not may_be_same(local[name], other[name])), None)
 
 
 def may_be_same(first: str, second: str) -> bool:

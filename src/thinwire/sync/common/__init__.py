@@ -5,6 +5,7 @@ start.py      creates the machine's stepper from those options
 estimator.py  what a step would cost on several machines
 batches.py    the checksum by which machines compare their batches
 carried.py    finds a state that a model carries between batches, such as an RNN's
+entries.py    a model and an optimizer, as entries of a state that is sent or stored
 objects.py    the user's objects, as the state that a joining machine receives
 wrappers.py   finds the optimizer behind a wrapper of Accelerate or Fabric
 memory.py     checks that the GPU has room for the gradient buffers

@@ -24,16 +24,19 @@ from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.torch import persistent_buffers
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.devices import copy_to_host
-from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
+from thinwire.local_steps.worker.fingerprints import fingerprints_of, first_difference
 from thinwire.local_steps.worker.held import params_of
-from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.statistics import layers_of
+from thinwire.sync.common.entries import (
+    entries_under,
+    load_optimizer,
+    select_parameters,
+    set_option,
+)
 from thinwire.sync.common.wrappers import unwrapped_objects
-from thinwire.sync.state.spool import copy_out, release_pages
+from thinwire.sync.state.spool import release_pages
 from thinwire.trainers.rollouts import tensors_in
 
-OF_MACHINE = ("fused", "foreach", "capturable")
-"""Optimizer options that choose an implementation, and so are not copied from another machine."""
 _FROZEN = "frozen "
 
 
@@ -208,20 +211,14 @@ class Objects:
         for name in {**local_signature, **signature}:
             local_value = local_signature.get(name, "missing")
             other_value = signature.get(name, "missing")
-            if not name.startswith(_FROZEN):
-                if local_value != other_value:
-                    return (
-                        f"{name} is {other_value} {other_phrase}, and {local_value} {local_phrase}"
-                    )
-            elif (
-                name in local_signature
-                and name in signature
-                and not may_be_same(local_value, other_value)
-            ):
-                return (
-                    f"the {name} has other values {other_phrase}. If the loop changes it, give its "
-                    "module to connect() as an argument of its own"
-                )
+            if local_value != other_value and not name.startswith(_FROZEN):
+                return f"{name} is {other_value} {other_phrase}, and {local_value} {local_phrase}"
+        # The outlines are equal, so only fingerprints can still differ.
+        if frozen_name := first_difference(local_signature, signature):
+            return (
+                f"the {frozen_name} has other values {other_phrase}. If the loop changes it, give "
+                "its module to connect() as an argument of its own"
+            )
         return ""
 
     def entries(self, with_frozen: bool = False) -> dict[str, Any]:
@@ -253,28 +250,12 @@ class Objects:
         for number, obj in enumerate(self._objects):
             if number in self._modules:
                 self._load_module(number, entries)
-                continue
-            if isinstance(obj, Optimizer) and not with_optimizers:
-                continue
-            state = deepcopy(entries[f"object/{number}"])
-            if isinstance(obj, Optimizer):
-                if len(obj.param_groups) != len(state["param_groups"]):
-                    raise ConfigError(
-                        "the run's optimizer has other parameter groups than this one. Add all "
-                        "groups before the loop, and freeze those that train later"
-                    )
-                prefix = f"object/{number}/"
-                keys = (name for name in entries if name.startswith(prefix))
-                obj.state.clear()  # There may be no room for the old state beside the new one.
-                state["state"] = {int(k.removeprefix(prefix)): copy_out(entries[k]) for k in keys}
-                for local_group, loaded_group in zip(
-                    obj.param_groups, state["param_groups"], strict=False
-                ):
-                    loaded_group.update(
-                        {key: local_group[key] for key in OF_MACHINE if key in local_group}
-                    )
-            if obj not in self._scalers or state:  # The sender's scaler may be disabled.
-                _load_state(obj, state)
+            elif not isinstance(obj, Optimizer):
+                state = deepcopy(entries[f"object/{number}"])
+                if obj not in self._scalers or state:  # The sender's scaler may be disabled.
+                    _load_state(obj, state)
+            elif with_optimizers:
+                self._load_optimizer(number, entries)
 
     def _parameters(self) -> list[nn.Parameter]:
         return list(
@@ -290,34 +271,35 @@ class Objects:
         return ("model/0/" if is_exported else f"object/{number}/") + unwrapped_name(name)
 
     def _entries_of_module(self, number: int, with_frozen: bool) -> dict[str, Any]:
-        """Returns the state entries of the module that is object `number`, without copying them.
-
-        A tied parameter appears only under its first name. Frozen parameters are left out, unless
-        `with_frozen` is set and this is the first trained module, and not a PEFT model. The first
-        trained module also gets the entry "export/0".
-        """
+        """Returns the state entries of the module that is object `number`, without copying them."""
         module = self._modules[number]
-        # An export of adapters does not need the base model.
-        with_frozen &= number == self._main_index and not hasattr(module, "peft_config")
-        entries: dict[str, Any] = {}
-        first_names: dict[int, str] = {}
-        tied = {}
-        is_whole = True
-        for name, value in module.state_dict(keep_vars=True).items():
-            key = self._key(number, name, value)
-            if not isinstance(value, nn.Parameter):
-                entries[key] = value
-                continue
-            may_change = id(value) in self._changing_ids
-            if not (may_change or (with_frozen and type(value) is nn.Parameter)):
-                is_whole = False
-            elif (first := first_names.setdefault(id(value), name)) != name:
-                tied[unwrapped_name(name)] = unwrapped_name(first)
-            else:
-                entries[key] = value.detach()
-        if number == self._main_index:
-            entries["export/0"] = [files_beside(module), tied, is_whole]
-        return entries
+        is_main = number == self._main_index
+        state = module.state_dict(keep_vars=True)
+        parameters = {name: p for name, p in state.items() if isinstance(p, nn.Parameter)}
+        selected, export = select_parameters(
+            [module], parameters, self._changing_ids, with_frozen and is_main
+        )
+        entries = {
+            self._key(number, name, value): selected.get(name, value)
+            for name, value in state.items()
+            if name in selected or name not in parameters
+        }
+        return entries | {"export/0": export} if is_main else entries
+
+    def _load_optimizer(self, number: int, entries: Mapping[str, Any]) -> None:
+        optimizer = self._objects[number]
+        rest = entries[f"object/{number}"]
+        if len(optimizer.param_groups) != len(rest["param_groups"]):
+            raise ConfigError(
+                "the run's optimizer has other parameter groups than this one. Add all groups "
+                "before the loop, and freeze those that train later"
+            )
+        casts = any(
+            entries.get(self._key(index, name, p), p).dtype != p.dtype
+            for index, module in self._modules.items()
+            for name, p in module.named_parameters()
+        )
+        load_optimizer(optimizer, entries_under(entries, f"object/{number}/"), rest, casts)
 
     def _load_module(self, number: int, entries: Mapping[str, Any]) -> None:
         module = self._modules[number]
@@ -376,14 +358,6 @@ class Objects:
         layers = (layer for module in self._modules.values() for layer in module.modules())
         if any(getattr(layer, "sparse", False) is True for layer in layers):
             raise ConfigError("connect() needs dense gradients: make embeddings with sparse=False")
-
-
-def set_option(group: dict[str, Any], key: str, value: Any) -> None:
-    """Sets an option of a parameter group. A tensor keeps its address, for CUDA graphs."""
-    if isinstance(group.get(key), Tensor):
-        group[key].copy_(torch.as_tensor(value, device=group[key].device))
-    else:
-        group[key] = value
 
 
 def _accepts_hooks(optimizer: Optimizer) -> bool:

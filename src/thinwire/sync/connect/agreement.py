@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.errors import ConfigError
-from thinwire.sync.common.objects import set_option
+from thinwire.sync.common.entries import set_option
 from thinwire.sync.reducer.frames import BatchLabel, Frames
 
 MAX_LEFT_OUT = 16

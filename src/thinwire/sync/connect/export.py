@@ -7,6 +7,7 @@ from thinwire.base.warning import log_warning
 from thinwire.coordination.store.driver import Driver
 from thinwire.local_steps.store_rounds.reader import STORE_TIMEOUT
 from thinwire.local_steps.worker.model_files import NOTES, Exported
+from thinwire.sync.common.entries import entries_under
 from thinwire.sync.state.states import read_newest_state
 
 
@@ -18,8 +19,7 @@ def exported_state(store: Store) -> tuple[int, Exported] | None:
         return None
     # The model of an earlier training may no longer exist.
     number = min(int(name.split("/")[1]) for name in state.entries if name.startswith("model/"))
-    prefix = f"model/{number}/"
-    model = {n.removeprefix(prefix): t for n, t in state.entries.items() if n.startswith(prefix)}
+    model = entries_under(state.entries, f"model/{number}/")
     # `tied` maps a tied weight's name to its stored name. `is_whole`: no frozen one is missing.
     files, tied, is_whole = state.entries[f"export/{number}"]
     model |= {name: model[first].clone() for name, first in tied.items()}

@@ -7,19 +7,17 @@ A schedule that follows the step needs no transfer, since the newcomer runs thro
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from thinwire.base import tensor_file
 from thinwire.base.heap import objects_of
-from thinwire.local_steps.worker.held import params_of
 from thinwire.script.join_mode.watch.fit import Fit
 from thinwire.script.loads import ROUNDS_STATE_KEY
-from thinwire.sync.common.objects import OF_MACHINE
+from thinwire.sync.common.entries import load_optimizer, set_option
 from thinwire.trainers.hooked import innermost
 
 OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
@@ -66,12 +64,8 @@ def set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
     """Sets the learning rate of each parameter group that has one."""
     for group, rate in zip(optimizer.param_groups, rates, strict=False):
         current_rate = group.get("lr")
-        if rate is None or current_rate is None or float(current_rate) == rate:
-            continue
-        if isinstance(current_rate, Tensor):
-            current_rate.fill_(rate)
-        else:
-            group["lr"] = rate
+        if rate is not None and current_rate is not None and float(current_rate) != rate:
+            set_option(group, "lr", rate)
 
 
 def state_of(optimizer: Optimizer) -> dict[str, Any]:
@@ -80,30 +74,12 @@ def state_of(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def load_state(
-    optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any], casts: bool = False
+    optimizer: Optimizer, states: Mapping[Any, Any], rest: Mapping[str, Any], casts: bool = False
 ) -> None:
-    """Loads each tensor's state and the rest of a `state_dict`, except for the learning rates.
-
-    Set `casts` if the sender's weights have another dtype. The state is then cast to the dtype of
-    this machine's weights.
-    """
+    """Like `load_optimizer`, but the optimizer keeps its groups and their learning rates."""
     groups = optimizer.param_groups
-    # Options that choose an implementation, such as `fused`, keep this machine's values.
-    for group, sent in zip(groups, rest.get("param_groups", ()), strict=False):
-        sent.update({key: group[key] for key in OF_MACHINE if key in group})
-    if state:
-        optimizer.state.clear()  # A GPU may have no room for the old state beside the new one.
-    optimizer.load_state_dict({**rest, "state": state})
+    load_optimizer(optimizer, states, rest, casts)
     # Schedulers and trainers may hold the groups themselves.
     for group, loaded in zip(groups, optimizer.param_groups, strict=True):
         group.update({key: value for key, value in loaded.items() if key not in OWN_KEYS})
     optimizer.param_groups = groups
-    # torch casts all state to its parameter's dtype, but some optimizers keep a wider one.
-    for index, p in enumerate(params_of(optimizer)):
-        param_state = optimizer.state.get(p, {})
-        for key, sent in state.get(index, {}).items():
-            current = param_state.get(key)
-            if not (isinstance(sent, Tensor) and isinstance(current, Tensor)):
-                continue
-            if current.dtype != sent.dtype and not (casts and sent.is_floating_point()):
-                param_state[key] = sent.to(current.device)

@@ -35,9 +35,8 @@ from thinwire.coordination.machine.channel import Status
 from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
 from thinwire.local_steps.runtime.pacer import round_seconds
-from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
+from thinwire.local_steps.worker.fingerprints import fingerprints_of, first_difference
 from thinwire.local_steps.worker.held import params_of, training_in
-from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.local_steps.worker.statistics import layers_of
 from thinwire.script.join_mode.data.loaders import MachineData
@@ -50,6 +49,7 @@ from thinwire.script.join_mode.optimizers.learned import (
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.synchronous.gradient_watch import GradientWatch
 from thinwire.script.join_mode.synchronous.support import setting
+from thinwire.sync.common.entries import entries_under, select_parameters
 from thinwire.sync.common.estimator import StepEstimator
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.costs.admission import TrainingEstimates
@@ -59,7 +59,7 @@ from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.drift import FrozenWeights
 from thinwire.sync.state.replica import Content
-from thinwire.sync.state.spool import copy_out, release_pages
+from thinwire.sync.state.spool import release_pages
 from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
 
@@ -327,10 +327,8 @@ class ScriptReplica:
         optimizers = (trained.optimizer() for trained in self.trained.values())
         if not all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None):
             return "the optimizer's state has classes that only a pickle could send"
-        local_signature = self.signature()
-        for name in sorted(local_signature.keys() & signature.keys()):
-            if not may_be_same(local_signature[name], signature[name]):
-                return f"machine {machine} has different values in the frozen tensor {name!r}"
+        if name := first_difference(self.signature(), signature):
+            return f"machine {machine} has different values in the frozen tensor {name!r}"
         return ""
 
     def signature(self) -> dict[str, str]:
@@ -377,27 +375,13 @@ class ScriptReplica:
 
     def _entries_of_model(self, trained: Trained, with_frozen: bool) -> dict[str, Any]:
         """Returns the `model/` and `export/` entries of one optimizer."""
-        models = trained.models
-        parameters = trained.parameters()
-        chosen = self._weights(trained)
-        # An export of adapters needs no base model, and a quantized base could not be exported.
-        if with_frozen and not any(hasattr(model, "peft_config") for model in models):
-            plain = (n for n, p in parameters.items() if type(p) is nn.Parameter and not p.is_meta)
-            chosen = {name: parameters[name] for name in plain}
-        first_names: dict[int, str] = {}
-        tied: dict[str, str] = {}  # Maps each further name of a tensor to its first name.
-        for name, p in chosen.items():
-            first_name = first_names.setdefault(id(p), name)
-            if first_name != name:
-                tied[name] = first_name
-        tensors = {n: p for n, p in chosen.items() if n not in tied} | trained.buffers()
-        entries: dict[str, Any] = {
-            f"model/{trained.number}/{n}": t.detach() for n, t in tensors.items()
-        }
-        files = files_beside(models[0]) if len(models) == 1 else {}
-        is_complete = len(chosen) == len(parameters)
-        entries[f"export/{trained.number}"] = [files, tied, is_complete]
-        return entries
+        trained_ids = {id(p) for p in self._weights(trained).values()}
+        selected, export = select_parameters(
+            trained.models, trained.parameters(), trained_ids, with_frozen
+        )
+        tensors = selected | trained.buffers()
+        entries = {f"model/{trained.number}/{name}": t.detach() for name, t in tensors.items()}
+        return entries | {f"export/{trained.number}": export}
 
     # Loading a state from another machine.
 
@@ -477,19 +461,12 @@ class ScriptReplica:
         for number, trained in self.trained.items():
             optimizer = trained.optimizer()
             if optimizer is not None and f"optimizer/{number}" in entries:
-                prefix = f"state/{number}/"
-                state = {
-                    int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
-                }
                 weights = self._weights(trained).items()
                 casts = any(
                     entries.get(f"model/{number}/{n}", p).dtype != p.dtype for n, p in weights
                 )
-                rest = deepcopy(entries[f"optimizer/{number}"])
-                if state:
-                    optimizer.state.clear()  # There may be no room for both states.
-                state = {index: copy_out(param_state) for index, param_state in state.items()}
-                load_state(optimizer, state, rest, casts)
+                states = entries_under(entries, f"state/{number}/")
+                load_state(optimizer, states, entries[f"optimizer/{number}"], casts)
                 learned = deepcopy(entries.get(f"learned/{number}", {}))
                 write_learned(optimizer, self._data.activity.fit, learned)
         if (scaler := self._watch.scaler()) is not None and entries.get("scaler"):
