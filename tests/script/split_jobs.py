@@ -52,11 +52,6 @@ def entropy(model, rows, **options):
     return nn.functional.cross_entropy(model(X[rows]), Y[rows], **options)
 
 
-def in_batch_negatives(model, rows):
-    scores = model(X[rows]) @ model(X[rows] + 1).T
-    return nn.functional.cross_entropy(scores, torch.arange(len(rows)))
-
-
 def epoch(model, optimizer, loader, loss=entropy, least=1):
     """Returns the rows of each batch. Without an optimizer it only looks as if it trained."""
     seen = []
@@ -94,8 +89,7 @@ def unusual(me, kind):
     """Returns the sizes of the batches in a second epoch."""
     enter_split(me, batch="keep" if kind == "one flag" and me.rank else "split")
     model, optimizer = made(nn.BatchNorm1d(16) if kind == "BatchNorm" else nn.Identity())
-    losses = {"negatives": in_batch_negatives, "sum": partial(entropy, reduction="sum")}
-    loss = losses.get(kind, entropy)
+    loss = partial(entropy, reduction="sum") if kind == "sum" else entropy
     batch = {"one sample": 1, "other sizes": 8 + 8 * me.rank}.get(kind, 8)
     loader = DataLoader(Rows(), 8, drop_last=True) if kind == "stream" else shuffled(batch, 48)
     for _ in range(2):

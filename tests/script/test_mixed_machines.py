@@ -5,7 +5,6 @@ import shutil
 import zlib
 
 from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Status
-from thinwire.script.join_mode.data.batch_size import advice_for
 from thinwire.script.join_mode.watch import lineage
 from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
 
@@ -27,12 +26,6 @@ def test_each_helper_of_a_rank_has_a_name_of_its_own(tmp_path, monkeypatch) -> N
     _, of_torchrun = started(1, {})
     name, of_rank = started(2, of_torchrun | {"RANK": "0"})
     assert [name, started(3, of_rank)[0], started(4, of_rank)[0]] == ["0", "0/1", "0/2"]
-
-
-def test_only_a_run_that_lacks_steps_is_advised_to_split_them() -> None:
-    assert "--batch split" in advice_for(200, 4.0)
-    assert not advice_for(7000, 4.0)
-    assert not advice_for(200, 1.1)
 
 
 def test_the_channel_outlives_its_folder(tmp_path) -> None:

@@ -78,16 +78,15 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1):  # noqa
     assert joined[0]["last"].equal(joined[1]["last"]), said
     # Of two passes on one batch, only the mean loss is shared.
     has_one_loss = not has_dropped and script.gradients != "an attack"
-    if (ranks == 1 or script.schedule == "plateau") and has_one_loss:
+    if has_one_loss:
         assert joined[0]["loss"] == pytest.approx(joined[1]["loss"], rel=1e-5, nan_ok=True), said
     for each in joined:
         assert (each["last"] - alone["last"]).norm() < TOLERANCE * move, said
         assert (each["average"] - alone["average"]).norm() < TOLERANCE * move, said
         assert each["rate"] == pytest.approx(alone["rate"]), said
         assert min(each["sizes"]) > 1, said
-    if script.extra != "cache" or "the loss does not shrink with the batch" not in log:
-        assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
-        assert "[inexact-split]" not in log, said
+    assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
+    assert "[inexact-split]" not in log, said
 
 
 @pytest.mark.in_ci("1")
@@ -216,30 +215,3 @@ def test_an_optional_term_is_exact_also_if_the_loss_is_tested_first(machines, mo
 )
 def test_machines_with_two_ranks_end_with_the_weights_of_one(script, machines, monkeypatch):  # noqa: F811
     assert_one_training(script, machines, monkeypatch, ranks=2)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "script",
-    [
-        Script("plain", "shuffled", "mask", "plateau", "early stop"),
-        *(
-            pytest.param(each, marks=pytest.mark.exhaustive)
-            for each in (
-                Script("Accelerate", "in order", "mean", "plateau", window=2, reads_early=True),
-                Script("accumulating", "workers", "sum", "plateau", window=2),
-                Script("Lightning", "in order", "mean", "plateau"),
-            )
-        ),
-    ],
-)
-def test_machines_with_local_steps_decide_alike_by_their_loss(script, machines, monkeypatch):  # noqa: F811
-    started = start_both(script, machines, monkeypatch, [*forked.script(), "train.py"], "updates")
-    logs = [" ".join(each.communicate(timeout=200)[1].split()) for each in started]
-    assert [each.returncode for each in started] == [0, 0], logs
-    first, second = (torch.load(f"machine-{n}.pt") for n in range(2))
-    assert "the script decides by its training loss" in logs[0], "\n".join(logs)
-    assert "[machines-differ]" not in logs[0] + logs[1]
-    assert first["loss"] == pytest.approx(second["loss"], rel=1e-5), logs
-    assert first["rate"] == second["rate"], logs
-    assert first["last"].equal(second["last"]), logs

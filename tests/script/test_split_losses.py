@@ -11,11 +11,8 @@ from hypothesis import strategies as st
 from torch import nn
 
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
-from thinwire.script.join_mode.split.addends import is_watching_sums, watch_sums
 from thinwire.script.join_mode.split.divisors import LossDivisors
 from thinwire.script.join_mode.split.other_parts import OtherParts
-from thinwire.script.join_mode.split.reads import TESTS
-from thinwire.script.join_mode.split.scalars import ScalarPart, whole_scalar
 from thinwire.script.join_mode.split.shares import REGULAR_PASSES
 from thinwire.script.join_mode.split.terms import LossGraph, mark_loss_scale
 
@@ -35,19 +32,6 @@ SEPARATE = {name: each for name, each in LOSSES.items() if name not in UNLIKE} |
     "pairs": "F.cosine_similarity(out, model(-x)).mean()",
     "two views": "model(torch.cat([x, -x])).view(2, -1, 4).prod(0).mean()",
 }
-
-
-@pytest.fixture(autouse=True)
-def plain_tensors():
-    """Takes back the patches of `Tensor`."""
-    before = dict(vars(torch.Tensor))
-    functions = {name: getattr(torch, name) for name in TESTS}
-    yield
-    vars(torch).update(functions)
-    for name in vars(torch.Tensor).keys() - before.keys():
-        delattr(torch.Tensor, name)
-    for name in ("detach", "__len__"):
-        setattr(torch.Tensor, name, before[name])
 
 
 def made(seed, samples):
@@ -96,39 +80,6 @@ def test_the_weighted_parts_have_the_gradient_of_the_whole(name, seed, samples, 
     torch.testing.assert_close(mean, whole, atol=1e-5, rtol=1e-4)
 
 
-PER_SAMPLE = "sum(F.cross_entropy(out[n, None], y[n, None]) for n in range(len(y)))"
-
-
-@pytest.mark.parametrize("is_cached", [False, True])
-@pytest.mark.parametrize("text", [LOSSES["mean"], LOSSES["selected"], LOSSES["an optional term"]])
-def test_a_loss_of_cached_batches_is_found_to_ignore_its_parts(text, is_cached) -> None:
-    assert ignores_parts(text, 8 if is_cached else 4) == is_cached
-
-
-def test_a_loss_with_a_term_per_sample_uses_its_parts() -> None:
-    assert not ignores_parts(PER_SAMPLE, 4)
-
-
-def ignores_parts(text, used_rows):
-    """Weighs a whole batch of 8, and then parts of 4 whose losses have `used_rows` rows."""
-    divisors = LossDivisors()
-    for seed in range(32):
-        model, batch = made(seed, used_rows if seed else 8)
-        divisors.weigh(LossGraph(loss_of(text, model, *batch)), 4 if seed else 8, 8, is_first=True)
-    return divisors.ignores_parts
-
-
-def test_sums_are_watched_before_a_part_first_lacks_a_term() -> None:
-    other_parts = OtherParts()
-    other_parts.follow(("a group",), lambda topic, numbers: [])
-    divisors = LossDivisors(other_parts)
-    model, (x, y, mask) = made(0, 8)
-    for labels, is_watching in ((y.new_ones(8), False), (y.new_zeros(8), True)):
-        loss = loss_of(LOSSES["an optional term"], model, x, labels, mask)
-        divisors.weigh(LossGraph(loss), 8, 8, is_first=True)
-        assert is_watching_sums() == is_watching
-
-
 def test_means_with_different_divisors_are_called_inexact() -> None:
     model, batch = made(0, 32)
     divisors = LossDivisors()
@@ -160,7 +111,6 @@ def on_two_machines(work):
 @pytest.mark.parametrize("name", ["two divisors", "mask", "selected", "sum", "a sum and a mean"])
 @pytest.mark.parametrize("seed", range(4))
 def test_accumulated_parts_with_any_divisors_have_the_whole_gradient_and_loss(name, seed) -> None:
-    watch_sums()
     models = [made(seed, 0)[0] for _ in range(3)]
     batches = [made(seed + n, samples)[1] for n, samples in enumerate([12, 12, 8], 1)]
     batches[1][2][:4] = False
@@ -174,7 +124,7 @@ def test_accumulated_parts_with_any_divisors_have_the_whole_gradient_and_loss(na
             loss = loss_of(LOSSES[name], model, *(each[rows] for each in batch)) / 3
             weighing = divisors.weigh(LossGraph(loss), len(rows), len(batch[0]), not number)
             weight += weighing.divisor
-            value += weighing.estimate(loss.grad_fn, loss.data)
+            value += weighing.estimate(loss)
             loss.backward()
         return weight, torch.cat(
             [*(p.grad.flatten() for p in model.parameters()), torch.tensor([value])]
@@ -190,7 +140,10 @@ def test_accumulated_parts_with_any_divisors_have_the_whole_gradient_and_loss(na
 
     found, _ = on_two_machines(work)
     mean = sum(weight * gradient for weight, gradient in found) / sum(w for w, _ in found)
-    torch.testing.assert_close(mean, step(models[2], LossDivisors(), torch.arange)[1])
+    _, whole = step(models[2], LossDivisors(), torch.arange)
+    torch.testing.assert_close(mean[:-1], whole[:-1])
+    has_one_term = name in ("mask", "selected", "sum")
+    assert mean[-1].isclose(whole[-1]) if has_one_term else mean[-1].isfinite()
 
 
 @pytest.mark.parametrize(
@@ -213,23 +166,6 @@ OPTIONAL = {
     "over all samples": f"({EACH} * mask).mean()",
     "summed": "out[mask].square().sum()",
 }
-
-
-@pytest.mark.parametrize("name", OPTIONAL)
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_read_of_a_loss_has_the_term_that_one_part_lacks(name, order) -> None:
-    watch_sums()
-    text = " + ".join([LOSSES["mean"], f"({OPTIONAL[name]} if mask.any() else 0)"][::order])
-    model, (x, y, _) = made(0, 12)
-    rows = torch.arange(12)
-    batch = x, y, rows < 3
-    notes = []
-    for part in rows.tensor_split([5]):
-        loss = loss_of(text, model, *(each[part] for each in batch))
-        notes.append(LossDivisors().of_value(LossGraph(loss), loss.item(), len(part), 12).numbers())
-    assert len(notes[0]) == len(notes[1])
-    whole = loss_of(text, model, *batch).item()
-    assert whole_scalar([*map(ScalarPart.of, notes)]) == pytest.approx(whole, rel=1e-5)
 
 
 @pytest.mark.parametrize("name", OPTIONAL)

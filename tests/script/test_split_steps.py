@@ -111,7 +111,6 @@ def test_a_checkpoint_passes_between_any_numbers_of_machines(tmp_path) -> None:
         pytest.param("BatchNorm", [8] * 3, "not split, since BatchNorm", marks=slow),
         pytest.param("one flag", [8] * 3, "machine 1 has begun this run without", marks=slow),
         pytest.param("other sizes", [8] * 2, "1 x 16 x 1 on machine 1", marks=exhaustive),
-        pytest.param("negatives", [8] * 6, "compares the samples of a batch", marks=slow),
         pytest.param("skips", [8] * 6, "as if it skipped short ones", marks=slow),
         pytest.param("sum", [4] * 6, "split the 8 samples", marks=exhaustive),
         pytest.param("stream", [4] * 14, "split the 8 samples", marks=exhaustive),

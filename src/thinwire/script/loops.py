@@ -18,7 +18,6 @@ import functools
 import inspect
 import linecache
 import operator
-import textwrap
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from types import CodeType, FrameType
@@ -279,9 +278,9 @@ def _callee_name(call: ast.Call) -> str:
 
 def _step_limits(loop: Loop, variables: Mapping[str, Any], step: int) -> Iterator[int]:
     """Yields the numbers with which a loop's exit conditions compare its step counter."""
-    for node, names in _comparisons(_exit_conditions(loop), variables):
-        counter = evaluate_int(node.left, names)
-        limit = evaluate_int(node.comparators[0], names)
+    for node in _exit_comparisons(loop):
+        counter = evaluate_int(node.left, variables)
+        limit = evaluate_int(node.comparators[0], variables)
         if counter is None or limit is None:
             continue
         # The step counter is recognized by its value. In the first steps, any counter is close.
@@ -291,37 +290,14 @@ def _step_limits(loop: Loop, variables: Mapping[str, Any], step: int) -> Iterato
 
 
 @functools.cache
-def _exit_conditions(loop: Loop) -> list[ast.AST]:
-    """Returns all parts of the conditions that end a loop."""
+def _exit_comparisons(loop: Loop) -> list[ast.Compare]:
+    """Returns the comparisons in the conditions that end a loop."""
     conditions = [loop.test] if isinstance(loop, ast.While) else []
     for node in ast.walk(loop):
         if isinstance(node, ast.If) and isinstance(node.body[-1], (ast.Break, ast.Return)):
             conditions.append(node.test)
-    return [node for condition in conditions for node in ast.walk(condition)]
-
-
-def _comparisons(
-    nodes: list[ast.AST], variables: Mapping[str, Any]
-) -> Iterator[tuple[ast.Compare, Mapping[str, Any]]]:
-    """Yields each comparison with its variables, also from inside `self.should_continue()`."""
-    for node in nodes:
-        if isinstance(node, ast.Compare):
-            yield node, variables
-        elif isinstance(node, ast.Call) and not node.args:
-            method = None
-            with suppress(Exception):
-                method = evaluate(node.func, variables)
-            if inspect.ismethod(method) and inspect.isfunction(method.__func__):
-                for comparison in _comparisons_in(method.__func__.__code__):
-                    yield comparison, {"self": method.__self__}
-
-
-@functools.lru_cache(64)
-def _comparisons_in(code: CodeType) -> list[ast.Compare]:
-    with suppress(OSError):
-        nodes = parse_nodes(textwrap.dedent(inspect.getsource(code)))
-        return [node for node in nodes if isinstance(node, ast.Compare)]
-    return []
+    parts = (node for condition in conditions for node in ast.walk(condition))
+    return [node for node in parts if isinstance(node, ast.Compare)]
 
 
 def evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:

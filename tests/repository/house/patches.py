@@ -139,19 +139,15 @@ PATCHES = {
             "script.libraries.windows.lightning:__init__",
         ),
         Patch(
-            "`item`, `float`, `detach`, `+`, `-` and comparisons of a scalar that needs a "
-            "gradient; `isnan`, `isinf` and `isfinite`, also those of `torch`; Lightning's "
-            "`callback_metrics`",
-            "give the script the loss of a whole step",
-            "script.join_mode.split.methods:patch_scalars "
-            "script.join_mode.split.methods:patch_function "
+            "Lightning's `callback_metrics`",
+            "cover whole steps",
             "script.libraries.lightning:_patch_metrics",
         ),
         Patch(
             "the model's `_compiled_call_impl` and layers' modes; `torch.compile`",
             "check and split the model's calls",
             "script.libraries.torch:_watch_gradients "
-            "script.join_mode.split.at_model.call:_without_statistics",
+            "script.join_mode.split.at_model.state:switched_off",
         ),
         Patch(
             "a loader's `in_order`",

@@ -19,7 +19,7 @@ NO_PATCHES = {
     "hub.endpoint:_of_tls", "base.private_apis.numba:rebuilt",
     "base.private_apis.torch:forget_workers",
     "base.private_apis.torch:new_gloo_options", "kernels.conventions:_once",
-    "kernels.meanwhile:_forked",
+    "kernels.meanwhile:_forked", "base.private_apis.module_calls:_open_object",
     "local_steps.worker.miniature:miniature", "snapshots.loader:__init__",
     "algorithm.topology.changing:matching", "trainers.patch:replaced",
     "transport.ranks.process_group:_all_reduce",

@@ -60,13 +60,13 @@ def test_bypasses_finds_each_way_to_warn() -> None:
 
 
 def test_every_name_is_used() -> None:
-    used = {
-        node.args[0].value
-        for path in OTHERS
-        for node in nodes_of(tree_of(path))
-        if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
-        if dotted_name(node.func).rpartition(".")[2] in TAKE_A_NAME
-    }
+    calls = (n for path in OTHERS for n in nodes_of(tree_of(path)) if isinstance(n, ast.Call))
+    used = set()
+    for call in calls:
+        is_partial = dotted_name(call.func) == "partial"
+        function, *args = call.args if is_partial else [call.func, *call.args]
+        if args and dotted_name(function).rpartition(".")[2] in TAKE_A_NAME:
+            used.add(getattr(args[0], "value", None))
     assert NAMES - used == set()
 
 

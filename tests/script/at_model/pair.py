@@ -37,13 +37,12 @@ class Machine:
         self._rows = rows
         self._link = link
         self._layouts = layouts
-        self._step = object()
 
     @property
     def may_wait(self):
         return not in_backward()
 
-    def call_begins(self, device):
+    def call_begins(self, device, seed):
         pass
 
     def post(self, note):
@@ -66,8 +65,8 @@ class Machine:
 
     def call(self, module, *args):
         rows = self._rows
-        division = rows, sum(map(len, rows.values())), rows[self.number], self.fraction
-        shares = Shares(self.number, *division, len(self.calls), self._step)
+        division = rows, sum(map(len, rows.values())), rows[self.number]
+        shares = Shares(self.number, *division, len(self.calls), self.notes.steps)
         if any(t.requires_grad and not origin_of(t, shares) for t in args):
             return module(*args)
         layout = self._layouts[type(module)]
@@ -88,7 +87,6 @@ class Machine:
     def exchange_ends(self):
         while self.calls:
             self.calls.pop().forget_gradients()
-        self._step = object()
         return self.notes.step_ends()
 
 

@@ -153,7 +153,7 @@ def test_no_pass_stays_in_memory_through_an_object_that_it_returns_or_stores():
         caches.append(weakref.ref(h))
         return h.sin(), model.cache
 
-    assert kinds_of(Model(caching)) == [Kind.ROWS, Kind.SAME]
+    assert kinds_of(Model(caching)) == [Kind.ROWS, Kind.ROWS]
 
 
 class Sequences(nn.Module):

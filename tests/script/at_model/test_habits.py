@@ -1,6 +1,8 @@
 """Whatever a script does with a split output, it gets one machine's loss and gradient."""
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,7 +11,7 @@ from torch import nn
 
 from tests.script.at_model.pair import Link, Machine, gradient_of
 from thinwire.errors import ConfigError
-from thinwire.script.join_mode.split.at_model.check import check_call
+from thinwire.script.join_mode.split.at_model.check import NotAdditive, check_call
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 
 ROWS = {0: (0, 2, 3, 5, 6, 8), 1: (1, 4, 7)}
@@ -26,6 +28,22 @@ class Wide(nn.Linear):
     pass
 
 
+class Medium(nn.Linear):
+    pass
+
+
+@dataclass(frozen=True)
+class Output:
+    logits: torch.Tensor
+    extras: SimpleNamespace
+
+
+class WithObjects(nn.Linear):
+    def forward(self, x):
+        logits = super().forward(x)
+        return Output(logits, SimpleNamespace(penalty=logits.square().mean(), name="head"))
+
+
 class Models(nn.Module):
     def __init__(self):
         super().__init__()
@@ -34,6 +52,8 @@ class Models(nn.Module):
         self.head = nn.Linear(5, 5)
         self.recurrent = LastState(5, 5, num_layers=2)
         self.wide = Wide(5, 4000)
+        self.medium = Medium(5, 1000)
+        self.with_objects = WithObjects(5, 3)
         self.scale = nn.Parameter(torch.tensor(0.7))
 
 
@@ -111,7 +131,29 @@ def weight_after_a_large_view(call, models):
     return F.cross_entropy(logits * models.scale, Y.repeat(2))
 
 
+def outputs_in_objects(call, models):
+    out = call(models.with_objects, X)
+    assert out.extras.name == "head"
+    return F.cross_entropy(out.logits, Y) + out.extras.penalty
+
+
+def small_on_one_machine(call, models):
+    out = call(models.medium, X)
+    assert out.shape == (9, 1000)
+    models.kept = out.detach()
+    return out.square().mean()
+
+
+def assigned_data(call, models):
+    out = call(models.body, X)
+    out.data = out.data.sign()
+    return (out - 0.5).square().mean()
+
+
 JOBS = [
+    outputs_in_objects,
+    small_on_one_machine,
+    assigned_data,
     normalized_in_place,
     mixup,
     near_operands,
@@ -156,3 +198,50 @@ def test_a_gradient_that_has_been_bypassed_is_refused(ask):
     machine.call(machine.models.head, hidden)
     with pytest.raises(ConfigError, match="before passing it on"):
         ask(hidden)
+
+
+class Slots:
+    __slots__ = ("logits",)
+
+    def __init__(self, logits):
+        self.logits = logits
+
+
+@pytest.mark.parametrize(
+    "wrap", [Slots, torch.distributions.Categorical, lambda logits: logits.detach().numpy()]
+)
+def test_rows_inside_an_object_that_cannot_be_rebuilt_are_refused(wrap):
+    model = nn.Linear(5, 3)
+    with pytest.raises(NotAdditive, match=r"keeps a tensor|Python number|NumPy"):
+        check_call(model, lambda x: wrap(model(x).exp()), Arguments((X,), {}))
+
+
+class Cell(nn.LSTMCell):
+    def forward(self, x, h, c):
+        return super().forward(x, (h, c))
+
+
+@pytest.mark.parametrize("length", [10, 400])
+def test_a_chain_of_calls_is_repeated_once(length):
+    cell = Cell(5, 5)
+    state = expected = torch.zeros(9, 5), torch.zeros(9, 5)
+    layouts = {Cell: check_call(cell, cell, Arguments((X, *state), {}))}
+    machine = Machine(0, ROWS, Link(is_up=False), cell, layouts)
+    for _ in range(length):
+        state = machine.call(cell, X, *state)
+        expected = cell(X, *expected)
+    torch.testing.assert_close(torch.tensor(state[0].tolist()), expected[0])
+    assert len(machine.calls[-1]._batches) <= length + 2
+    assert machine.repeats <= 2 * length
+
+
+def test_a_pass_counts_with_the_weight_of_the_exchange_that_follows_it():
+    machines = two_machines(Link(is_up=False))
+    for machine, later_fraction in zip(machines, (0.25, 0.75), strict=True):
+        loss = machine.call(machine.models.body, X).square().mean()
+        machine.fraction = later_fraction
+        machine.backward(loss)
+    models = Models()
+    models.body(X).square().mean().backward()
+    mean = sum(machine.fraction * gradient_of(machine.models) for machine in machines)
+    torch.testing.assert_close(mean, gradient_of(models))

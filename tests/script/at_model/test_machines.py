@@ -459,3 +459,42 @@ def test_a_first_step_inside_a_closure_is_checked(run, style):  # noqa: F811
     _, logs = ended(run.listen(f"--machines 2 {options}"), run.join(options))
     assert OUTCOMES[style] in logs[0], logs
     assert run.distance(0) < 0.002
+
+
+GAN = """
+import sys, torch
+from torch import nn
+torch.manual_seed(0)
+model, critic = nn.Linear(4, 8), nn.Linear(8, 1)
+first = {n: t.clone() for n, t in model.state_dict().items()}
+makes, judges = (torch.optim.SGD(m.parameters(), 0.05) for m in (model, critic))
+for x in torch.utils.data.DataLoader(torch.randn(16 * 40, 8), 16):
+    fake = model(torch.randn(16, 4))
+    judges.zero_grad()
+    ((critic(x) - 1).square().mean() + critic(fake.detach()).square().mean()).backward()
+    judges.step()
+    makes.zero_grad()
+    loss = (critic(fake) - 1).square().mean()
+    loss.backward()
+    makes.step()
+torch.save({"first": first, "last": model.state_dict()}, f"{sys.argv[2]}.pt")
+"""
+
+
+def test_a_generator_learns_through_a_call_that_precedes_the_critics_step(run):  # noqa: F811
+    Path("train.py").write_text(GAN)
+    _, logs = run.together("--machines 2 --speed 3 --min-bits 16", "--speed 1 --min-bits 16")
+    assert re.search(AT_MODEL, " ".join(logs[0].split())), logs
+    assert run.distance(0, 1) < 0.002
+
+
+def test_one_machine_trains_if_the_loss_is_weighted_by_a_gradient(run):  # noqa: F811
+    weighted = (
+        "fake = model(torch.randn(16, 4)); loss = fake.square().mean(); "
+        "(grad,) = torch.autograd.grad(loss, model.weight, retain_graph=True); "
+        "makes.zero_grad(); (loss / grad.norm()).backward(); makes.step(); continue"
+    )
+    Path("train.py").write_text(GAN.replace("fake = model(torch.randn(16, 4))", weighted))
+    _, logs = run.together("--machines 2 --speed 1", "--speed 1")
+    assert "gradient of its weights from torch.autograd.grad" in " ".join(logs[0].split()), logs
+    assert run.distance(0, 1) == 0, logs

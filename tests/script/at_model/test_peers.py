@@ -22,7 +22,7 @@ def generator(monkeypatch):
 def second_machine(swap):
     other_parts = SimpleNamespace(post=lambda note: lambda: swap(note))
     peers = CallPeers(SimpleNamespace(machine=1), other_parts, is_trial=False)
-    peers.call_begins(GPU)
+    peers.call_begins(GPU, seed=7)
     return peers
 
 
@@ -34,10 +34,15 @@ def test_a_late_machine_adopts_a_generator_that_has_moved_only_on_the_gpu(genera
     noise = torch.rand(1, generator=generator)
     generator.set_state(late_state)
     peers = second_machine(lambda note: {0: states})
-    peers.compare_generators({0: checksums})
+    peers.compare_generators({0: [7, *checksums]})
     assert torch.rand(1, generator=generator) == noise
 
 
 def test_a_machine_without_a_gpu_causes_no_exchange_of_states(generator):
     peers = second_machine(lambda note: pytest.fail("the states were exchanged"))
-    peers.compare_generators({0: checksums_on(torch.device("cpu"))})
+    peers.compare_generators({0: [7, *checksums_on(torch.device("cpu"))]})
+
+
+def test_machines_at_different_calls_keep_their_generators(generator):
+    peers = second_machine(lambda note: pytest.fail("the states were exchanged"))
+    peers.compare_generators({0: [8, 1, 2, 3]})

@@ -19,7 +19,7 @@ from thinwire.script.join_mode.split.at_model.rows import Arguments
 
 @pytest.fixture(autouse=True)
 def _all_outputs_are_large(monkeypatch):
-    monkeypatch.setattr(notes, "SMALL_BYTES", 64)
+    monkeypatch.setattr(notes, "SMALL_ELEMENTS", 24)
     with torch.compiler.set_stance("default"):
         yield
 
@@ -33,6 +33,10 @@ def weights(x):
 
 
 # `x` is the output, with the shape (samples, tokens, classes), and `y` has a label for each token.
+ACTIVATIONS = (
+    "softplus", "leaky_relu", "elu", "selu", "celu", "relu6", "mish", "hardsigmoid", "hardshrink",
+    "softshrink", "relu", "gelu", "silu", "hardswish", "softsign", "tanhshrink",
+)  # fmt: skip
 STAY = {
     "tokens": lambda x, y: F.cross_entropy(x.view(-1, x.size(-1)), y.view(-1)),
     "shifted": lambda x, y: F.cross_entropy(x[..., :-1, :].flatten(0, 1), y[:, 1:].flatten()),
@@ -53,6 +57,7 @@ STAY = {
     "smooth l1": lambda x, y: F.smooth_l1_loss(x[..., 1], y.double(), beta=0.5),
     "bce": lambda x, y: F.binary_cross_entropy(x.sigmoid()[..., 0], y.gt(1).double(), y + 1.0),
     "logits": lambda x, y: F.binary_cross_entropy_with_logits(x[..., 0], y.gt(1).double()),
+    "activations": lambda x, y: sum(getattr(F, name)(x) for name in ACTIVATIONS).mean(),
     "dice": lambda x, y: (x.sigmoid() * y[..., None]).sum() / x.sigmoid().square().mean(),
     "broadcast": lambda x, y: x * weights(x) + y[:1, :, None] - y[0, :, None],
     "masks": lambda x, y: torch.where(x > 0, x, 2 * x).masked_fill(y[..., None] == 1, 3).abs(),

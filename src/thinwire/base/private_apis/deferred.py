@@ -12,6 +12,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_map_only
 
+_DATA: Any = Tensor.data
+
 
 class Operator(NamedTuple):
     """One of torch's operators, below autograd and autocast.
@@ -38,7 +40,7 @@ class Operator(NamedTuple):
 
 
 @cache
-def _operator_of(overload: Any) -> Operator:
+def _describe_operator(overload: Any) -> Operator:
     schema = overload._schema
     namespace, _, name = schema.name.partition("::")
     tags = set(overload.tags)
@@ -79,7 +81,7 @@ class Values(Protocol):
         """Returns an operator's result without these values; None if it needs them."""
 
 
-class _Known:
+class _KnownValues:
     """Values that have been provided. It implements `Values`, which documents the methods."""
 
     is_known = True
@@ -131,13 +133,13 @@ class Deferred(Tensor):
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         """Defers an operator, or runs it on the values."""
-        operator = _operator_of(func)
+        operator = _describe_operator(func)
         arguments = dict(zip(operator.parameters, args, strict=False), **kwargs or {})
         if operator.changes_shape and type(target := arguments["self"]) is Deferred:
             # Other tensors may share the provider, and keep their shapes.
             view = target.provider.shared().data
             func(**plain(arguments) | {"self": view})
-            target.provider = _Known(view)
+            target.provider = _KnownValues(view)
             return return_and_correct_aliasing(func, args, kwargs or {}, view)  # type: ignore[no-untyped-call]
         unknown = next(filter(is_unknown, tensors_among(arguments)), None)
         if isinstance(unknown, Deferred):
@@ -153,6 +155,19 @@ class Deferred(Tensor):
             elif type(value) is list:
                 arguments[name] = [values_of(v) if type(v) is Deferred else v for v in value]
         return func(**arguments)
+
+    @property
+    def data(self) -> Tensor:
+        """See `Tensor.data`."""
+        data: Tensor = _DATA.__get__(self)
+        return data
+
+    @data.setter
+    def data(self, new: Tensor) -> None:
+        values = plain(new).data
+        self.provider = _KnownValues(values)
+        self.origin = None
+        _DATA.__set__(self, Deferred(self.provider, values.shape, values))
 
     def expose_memory(self) -> None:
         """Gives this tensor the memory of its values, which C++ code may read directly."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -19,6 +20,9 @@ from thinwire.base.private_apis.torch import TORCH, BeforeCall, is_forced_eager,
 Call = Callable[..., Any]
 CallWrapper = Callable[[nn.Module, Call, tuple[Any, ...], dict[str, Any]], Any]
 """Gets a module, the function that calls it, and the arguments. Returns the call's result."""
+Rebuild = Callable[[Iterator[Any]], Any]
+"""Takes as many values as a result has leaves, and returns a like result that holds them."""
+OBJECT_DEPTH = 3
 _READING_TAGS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 
 
@@ -33,6 +37,39 @@ def flatten(value: Any, is_leaf: Callable[[Any], bool] | None = None) -> tuple[l
 def unflatten(leaves: Iterable[Any], structure: Any) -> Any:
     """Inverts `flatten`."""
     return next(iter(leaves)) if structure is None else tree_unflatten(leaves, structure)
+
+
+def flatten_result(result: Any, depth: int = OBJECT_DEPTH) -> tuple[list[Any], Rebuild]:
+    """Like `flatten`, and also opens the objects that hold tensors, such as a dataclass.
+
+    Example:
+        >>> from types import SimpleNamespace
+        >>> leaves, rebuild = flatten_result([SimpleNamespace(logits=torch.ones(2)), "text"])
+        >>> leaves, rebuild(iter([1, 2]))
+        ([tensor([1., 1.]), 'text'], [namespace(logits=1), 2])
+    """
+    leaves, structure = flatten(result)
+    opened = [_open_object(leaf, depth) for leaf in leaves]
+
+    def rebuild(values: Iterator[Any]) -> Any:
+        return unflatten([rebuild_leaf(values) for _, rebuild_leaf in opened], structure)
+
+    return [each for contents, _ in opened for each in contents], rebuild
+
+
+def _open_object(leaf: Any, depth: int) -> tuple[list[Any], Rebuild]:
+    if isinstance(leaf, Tensor) or callable(leaf) or not (depth and hasattr(leaf, "__dict__")):
+        return [leaf], next
+    contents, rebuild_attributes = flatten_result(vars(leaf), depth - 1)
+    if not any(map(torch.is_tensor, contents)):
+        return [leaf], next
+
+    def rebuild(values: Iterator[Any]) -> Any:
+        twin = copy.copy(leaf)
+        vars(twin).update(rebuild_attributes(values))
+        return twin
+
+    return contents, rebuild
 
 
 def forward_hooks(module: nn.Module) -> list[Call]:

@@ -821,12 +821,6 @@ def saved_in(node: Any, name: str) -> Any:
         return None
 
 
-def script_as_builtin(function: Callable[..., Any], name: str) -> None:
-    """Lets TorchScript compile a wrapper as the operator of this name."""
-    with suppress(ImportError, AttributeError):
-        import_module("torch.jit._builtins")._register_builtin(function, f"aten::{name}")
-
-
 def shape_of_output(node: Any, number: int) -> tuple[int, ...]:
     """Returns the shape of an operation's result, given its autograd node; () if it is unknown."""
     try:

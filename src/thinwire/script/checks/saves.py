@@ -61,9 +61,6 @@ END_TIMEOUT = 10.0
 MAX_LABELS = 32
 MAX_KNOWN_MODELS = 256
 """The maximum numbers of file names and of global models that are remembered."""
-MAX_EARLY_CHECKS = 4
-"""The maximum number of files that are compared as soon as they are written. Only files whose
-weights differ from the global model are compared that early."""
 
 
 class _EqualWeights(NamedTuple):
@@ -95,7 +92,6 @@ class SaveCheck:
         self._global_step = 0
         self._last_step = 0
         self._joined_at = 0
-        self._checked_early: set[str] = set()
         self._is_writing = False
         self._pid = os.getpid()
         self._last_line: Callable[[], None] = lambda: None
@@ -166,7 +162,7 @@ class SaveCheck:
 
     def record(
         self, labels: list[str], checksums: frozenset[int], sketch: tuple[float, ...] = ()
-    ) -> Saved:
+    ) -> None:
         """Records a save. A save without checksums is assumed to hold the newest global model."""
         saved = Saved(
             step=self._global_step,
@@ -185,7 +181,6 @@ class SaveCheck:
             self._saves[label] = saved
         for label in list(self._saves)[:-MAX_LABELS]:
             del self._saves[label]
-        return saved
 
     # Files.
 
@@ -237,38 +232,7 @@ class SaveCheck:
         labels = comparison.comparison_labels(str(path))
         if self._models:
             self._global_step = self._models[-1].global_step
-        saved = self.record([LAST_FILE, *labels], checksums, count_sketch(samples))
-        is_global = not checksums or any(checksums == model for model, _ in self._global_models)
-        is_catching_up = saved.written_at < saved.joined_at  # Such a file is not kept.
-        if not (is_global or is_catching_up) and current_thread() is main_thread():
-            self._check_early(labels[-1] if labels else LAST_FILE, saved)
-
-    def _check_early(self, label: str, saved: Saved) -> None:
-        """Compares the first file with each name at once, so that a long run can be corrected."""
-        board = self.board
-        is_new = label not in self._checked_early and len(self._checked_early) < MAX_EARLY_CHECKS
-        if (
-            board is None
-            or not (is_new and board.other_members())
-            or board.is_stopping()
-            or has_failed()
-        ):
-            return
-        self._checked_early.add(label)
-        topic = f"file-{len(self._checked_early)}"
-        local_saves = {label: saved}
-        board.post(topic, json.dumps(local_saves))
-        for member, text in board.read(topic).items():
-            peer_saves = comparison.read_saves(text)
-            is_same_moment = (
-                label in peer_saves and peer_saves[label].written_at == saved.written_at
-            )
-            warning = comparison.difference(
-                board.noun, (board.member, member), local_saves, peer_saves
-            )
-            if is_same_moment and warning:
-                log_warning("different-saves", "%s", warning)
-                return
+        self.record([LAST_FILE, *labels], checksums, count_sketch(samples))
 
     # The end.
 
@@ -394,8 +358,6 @@ class _Followed:
             with untraced():
                 checksums = sample_checksums(map(sample_elements, self._params()))
         self._check.record([LAST_READ], checksums)
-        if closer.is_after_epoch:
-            rounds.state_keeper.read_after_epoch = rounds.runner.position
         if closer.has_left_training and not has_failed():
             rounds.worker.unsent.warn_of_missing_steps()
         else:

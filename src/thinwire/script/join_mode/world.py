@@ -18,15 +18,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.command import ON_ROUNDS
-from thinwire.base.ending import ending_error, has_failed
+from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
-from thinwire.base.log import LOG
 from thinwire.base.private_apis.deferred import is_unknown
 from thinwire.base.private_apis.torch import is_sharded
 from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.coordination.machine.trial import TrialResult
 from thinwire.coordination.membership.arrival import await_earlier_machines
-from thinwire.errors import ConfigError, ThinwireError
+from thinwire.errors import ConfigError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.local_steps.worker.parameters import unwrapped_module
@@ -61,7 +60,6 @@ from thinwire.script.join_mode.synchronous.support import (
     why_unsupported,
 )
 from thinwire.script.join_mode.trial.steps import Trial, end_trial
-from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import is_first_rank
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
@@ -81,10 +79,6 @@ CHECKPOINT_OF_ONE = (
     "together. If one machine has saved it, give --batch split, or divide the batch size by %d. "
     "Otherwise each of those steps now counts for more samples than it had: data is left out, and "
     "training ends early or takes no step at all"
-)
-FAILED_ON_CUT_BATCH = (
-    "the script has failed at its first batches, which were cut to this machine's part. If it "
-    "needs batches of exactly %d samples, start a new run with %s"
 )
 OWN_ROUNDS = (
     "this script sets up thinwire's rounds itself, so --join and --listen cannot add their own. "
@@ -142,7 +136,6 @@ class JoinedWorld(World):
         self._without_model: set[object] = set()
         ON_ROUNDS.append(self._rounds_begin)
         atexit.register(self._warn_if_untrained, 1)
-        atexit.register(self._explain_early_failure)
 
     def stepping_for(self, optimizer: Optimizer, number: int, why_unsupported: str) -> Stepping:
         """Returns the run's kind of steps, which the first call chooses; see `find_kind`."""
@@ -279,6 +272,10 @@ class JoinedWorld(World):
         self.gradients.grad_results.add(inputs, results, self._activity.counts.fetches)
         return results
 
+    def gradient_is_read(self) -> None:
+        """Runs before a call of `torch.autograd.grad` for weights, whose result is for no step."""
+        self._data.splitter.gradient_is_read()
+
     def backward_ended(self) -> None:
         """Runs after each backward pass, so synchronous steps can average a complete gradient."""
         self._pass_ends()
@@ -330,15 +327,6 @@ class JoinedWorld(World):
         return None if self.stepping is None else self.stepping.skipper(last, steps_of_epoch)
 
     # Scripts that machines cannot share.
-
-    def _explain_early_failure(self) -> None:
-        """At exit, gives a hint if the script failed on one of its first two partial batches."""
-        cut = self._data.step_sampler.cut
-        cut_parts = self._data.splitter.cut_parts
-        has_other_cause = isinstance(ending_error(), KeyboardInterrupt | ThinwireError)
-        is_of_script = has_failed() and not has_other_cause
-        if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
-            LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
 
     def _warn_if_untrained(self, min_attempts: int) -> None:
         # Gradients may also come from `torch.func`, without a backward pass.

@@ -67,15 +67,6 @@ def _patch_metrics(trainer_class: Any) -> None:
     trainer_class.callback_metrics = property(wraps(original_getter)(callback_metrics))
 
 
-def _decision_of(trainer: Any) -> str:
-    """Returns how a trainer acts on its training metrics; "" if it does not."""
-    from thinwire.script.join_mode.split.decisions import monitored_training_metric
-
-    watchers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
-    name = monitored_training_metric(getattr(watcher, "monitor", None) for watcher in watchers)
-    return f"it monitors {name}" if name else ""
-
-
 def _is_scalar(metric: Any) -> bool:
     is_plain = type(metric) is torch.Tensor and not metric.requires_grad
     return is_plain and metric.numel() == 1 and metric.is_floating_point()
@@ -153,7 +144,6 @@ class JoinedCallback:
             last_step=int(last) if (last := last_step(trainer)) < inf else 0,
             counts_epochs=trainer.max_steps == -1,
             can_skip=self._windows is not None and len(trainer.optimizers) == 1,
-            decision=_decision_of(trainer),
         )
         machine_data().activity.on_fit_begin(fit)
         if trainer.ckpt_path:

@@ -416,15 +416,16 @@ def _call_grad(call: functools.partial[Any]) -> Any:
     outputs = _as_list(arguments.get("outputs"))
     inputs = _as_list(arguments.get("inputs"))
     _require_gradients(inputs)
-    if len(outputs) != 1 or not all(isinstance(t, torch.Tensor) for t in (*outputs, *inputs)):
-        return call()
-    (loss,) = outputs
-    # A graph that is kept serves a later pass, as for a gradient penalty. `torch.func.grad` always
-    # keeps its graph, and is the only transform around a loss whose depth is 1.
-    keeps_graph = arguments.get("retain_graph") or arguments.get("create_graph")
-    if loss.numel() != 1 or transform_depth(loss) != int(bool(keeps_graph)):
-        return call()
-    return joined_world().grad_is_called(call, loss, inputs)
+    if len(outputs) == 1 and all(isinstance(t, torch.Tensor) for t in (*outputs, *inputs)):
+        (loss,) = outputs
+        # A graph that is kept serves a later pass, as for a gradient penalty. `torch.func.grad`
+        # always keeps its graph, and is the only transform around a loss whose depth is 1.
+        keeps_graph = arguments.get("retain_graph") or arguments.get("create_graph")
+        if loss.numel() == 1 and transform_depth(loss) == int(bool(keeps_graph)):
+            return joined_world().grad_is_called(call, loss, inputs)
+    if any(type(each) is torch.nn.Parameter for each in inputs):
+        joined_world().gradient_is_read()
+    return call()
 
 
 def _require_gradients(inputs: list[Any]) -> None:

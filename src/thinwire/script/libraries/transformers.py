@@ -64,15 +64,6 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     return loader
 
 
-def _decision_of(trainer: Any) -> str:
-    """Returns how a trainer acts on its training loss; "" if it does not."""
-    for callback in trainer.callback_handler.callbacks:
-        code = getattr(getattr(callback, "on_log", None), "__code__", None)
-        if code is not None and "should_training_stop" in code.co_names:
-            return f"{type(callback).__name__}.on_log may stop it"
-    return ""
-
-
 class _TokensAt(NamedTuple):
     """TRL's count of tokens after so many steps."""
 
@@ -148,7 +139,6 @@ class JoinedCallback:
             last_step=state.max_steps,
             counts_epochs=args.max_steps <= 0,
             can_skip=self._windows is not None,
-            decision=_decision_of(self._trainer),
         )
         machine_data().activity.on_fit_begin(fit)
         if not self._trainer.is_deepspeed_enabled:  # DeepSpeed keeps thinwire's state elsewhere.

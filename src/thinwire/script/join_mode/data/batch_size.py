@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-SHORT_RUN = 2000
-"""Runs with fewer steps lose much accuracy with a larger batch; see bench/results/jobs.md."""
 TINY_RUN = 64
 """Runs with fewer steps have so few rounds that they lose much accuracy with any batch size."""
 MIN_FACTOR = 1.2
@@ -31,22 +29,6 @@ def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
     return sum(work) / max(work)
 
 
-def advice_for(steps: int, factor: float) -> str:
-    """Returns the advice for a run that counts epochs, and could be split; "" if it needs none.
-
-    Args:
-        steps: the total number of steps in the run.
-        factor: see `batch_factor`.
-    """
-    if steps >= SHORT_RUN or factor < MIN_FACTOR:
-        return ""
-    return (
-        f"this run has only {steps:,} steps, where one machine alone would take about "
-        f"{round(steps * factor):,}, and a short run learns less in fewer steps. To keep the step "
-        "count, give --batch split on all machines, with one machine's batch size and learning rate"
-    )
-
-
 def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
     """Returns the log message for a run that counts steps, not epochs; "" if it needs none."""
     if factor < MIN_FACTOR:
@@ -61,7 +43,7 @@ def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
 
 
 def warning_for(steps: int, factor: float) -> str:
-    """Returns the warning for a run that counts epochs, or "". See `advice_for` for arguments."""
+    """Returns the warning for a run that counts epochs; "" if it needs none."""
     if steps >= TINY_RUN or factor < MIN_FACTOR:
         return ""
     return (

@@ -29,7 +29,6 @@ from thinwire.local_steps.join_protocol.rounds.planning import Planning
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
 from thinwire.script.join_mode.data.batch_size import (
-    advice_for,
     batch_factor,
     note_on_fixed_steps,
     warning_for,
@@ -208,8 +207,6 @@ class StepCounter:
         role = None if latest is None else latest.role
         can_split = may_split and data.choice.cut_for(role).unit != "batch"
         if self.counts_epochs and latest is not None:
-            if can_split and (advice := advice_for(steps, factor)):
-                LOG.info("%s", advice)
             if warning := warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return

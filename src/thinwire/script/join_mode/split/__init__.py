@@ -20,12 +20,7 @@ the count that it is divided by.
     divisors.py   weights a part by their divisors
     shares.py     weights each term by its share of the divisors, if one weight is not enough
     identities.py tells terms apart, if only some parts have them
-    losses.py     gives the script the loss of the whole step, by values.py and reads.py
-    scalars.py    assembles the whole step's loss, even from parts with different terms
-    addends.py    finds each term's contribution to the loss
-    decisions.py  detects a script that makes decisions based on its loss
-    script_frames.py  the script's stack frames, and their scalar tensors; source.py parses them
-    methods.py    lets `reads` and `addends` see a script's scalars
+    values.py     gives the script the loss of the whole step, after its backward pass
     other_parts.py  asks the other machines for their divisors and losses
 
 Read splitter.py first.

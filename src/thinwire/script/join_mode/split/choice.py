@@ -230,14 +230,9 @@ class SplitChoice:
     # The first step.
 
     def check_loader_split(self) -> None:
-        """Stops cutting batches in the loader if that leaves too few samples, or saves nothing."""
+        """Stops cutting batches in the loader if that leaves too few samples."""
         items = self._step_sampler.cut.items
-        if self._training.in_loader.ignores_parts:
-            self.keep_batches(
-                "the loss does not shrink with the batch, so it must use data from outside the "
-                "batch"
-            )
-        elif items < MIN_SAMPLES * self._policy.fewest_machines:
+        if items < MIN_SAMPLES * self._policy.fewest_machines:
             self.keep_batches(f"a batch of {items} would leave a machine with a single sample")
 
     def first_step_ends(self, of_any_rank: Callable[[str], str]) -> None:

@@ -12,7 +12,6 @@ machines then exchange their divisors before each pass, and scale each term by i
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -23,27 +22,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.script.join_mode.split.addends import is_watching_sums, term_contributions, watch_sums
 from thinwire.script.join_mode.split.identities import TermNames
 from thinwire.script.join_mode.split.other_parts import OtherParts
-from thinwire.script.join_mode.split.scalars import ScalarPart
-from thinwire.script.join_mode.split.shares import (
-    DivisorShares,
-    LossPart,
-    are_close,
-    has_term_per_sample,
-)
-from thinwire.script.join_mode.split.terms import (
-    LossGraph,
-    Term,
-    has_normalized_weights,
-    shape_before_mask,
-)
+from thinwire.script.join_mode.split.shares import DivisorShares, are_close
+from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalized_weights
 
 CHECKED_PASSES = 32
 """The number of passes whose divisors are checked. Each check synchronizes with the GPU."""
-MIN_EQUAL_PASSES = 8
-"""If a loss keeps the whole batch's shapes for this many parts, it does not use the cut batches."""
 Divisor = float | Tensor
 
 
@@ -58,18 +43,23 @@ class Weighing(NamedTuple):
     divisor: Divisor | None = None
     scales: Mapping[Any, float] = MappingProxyType({})
 
-    def estimate(self, node: Any, local_value: Tensor) -> Tensor | float:
-        """Estimates the whole-batch value of a loss scalar. A term without labels adds nothing."""
-        if set(self.scales.values()) <= {1}:
-            return local_value
-        if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
-            return next(iter(self.scales.values())) * local_value  # This avoids a GPU sync.
-        value = float(local_value)
-        addends = term_contributions(node, value, self.scales)
-        if addends is None:
-            return _common_value(list(self.scales.values()), 1.0) * value
-        pairs = ((self.scales.get(term, 1.0), addend) for term, addend in addends.items())
-        return sum(scale * addend for scale, addend in pairs if scale)
+    @property
+    def keeps_values(self) -> bool:
+        """Whether the part's values are the estimates."""
+        return set(self.scales.values()) <= {1}
+
+    def estimate(self, scalar: Tensor) -> Tensor:
+        """Estimates the whole batch's value of a loss, or of some of its terms.
+
+        A scalar whose terms have different factors keeps the part's value.
+        """
+        value = scalar.data
+        if self.keeps_values:
+            return value
+        scales = [self.scales.get(term.node, 1.0) for term in LossGraph(scalar).terms]
+        estimate = _common_value(scales, 1.0) * value
+        # A term without any label in this part is NaN, which says nothing about the whole batch.
+        return estimate if all(scales) else estimate.masked_fill(estimate.isnan(), 0)
 
 
 @dataclass
@@ -111,7 +101,6 @@ class LossDivisors:
     Attributes:
         shares: exchanges divisors with the other machines.
         why_inexact: why no single weight reproduces a single machine's step; "" if a weight does.
-        ignores_parts: whether the loss's tensors have kept their shapes although batches are cut.
     """
 
     def __init__(
@@ -121,18 +110,13 @@ class LossDivisors:
         self.shares = DivisorShares(self._other_parts)
         self._names = names or TermNames()
         self.why_inexact = ""
-        self.ignores_parts = False
         # Keyed by a term's index and operation, and by the number's position among its factors.
         self._numbers: dict[tuple[int, str, int], _History] = {}
         self._is_mean: dict[tuple[int, str], bool] = {}
         self._has_one_divisor: bool | None = None
-        self._has_mask = False
         self._passes = 0
-        self._term_counts: set[int] = set()
         self._first_divisors: list[float] = []
-        self._first_shapes: list[tuple[int, ...]] = []
         self._first_samples = 0
-        self._equal_passes = 0  # -1 once a smaller part has changed the loss's shapes.
         self._previous_divisors: list[float] = []
 
     def weigh(
@@ -162,11 +146,7 @@ class LossDivisors:
         divisors, scales = self._read_all(terms, samples, whole)
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
-            counts_of_terms = [float(divisor) for divisor in divisors]
-            # A divisor that is no multiple of the sample count must count a subset.
-            self._has_mask |= any(count != 1 and count % samples for count in counts_of_terms)
-            self._check(counts_of_terms, samples, is_first)
-            self._check_shapes([shape_before_mask(term) for term in terms], samples)
+            self._check([*map(float, divisors)], samples, is_first)
         by_divisor = bool(self._has_one_divisor) and not has_ranks
         divisor = divisors[0] if by_divisor else samples
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
@@ -177,39 +157,13 @@ class LossDivisors:
         for term, scale in zip(terms, scales, strict=True):
             if samples < whole:
                 _correct(term, scale)
-        # The values of the terms must be recorded before the first loss that needs them is added.
-        if is_first and not has_term_per_sample(len(terms), samples):
-            self._term_counts.add(len(graph.terms))
-        has_optional_term = len(self._term_counts) > 1 or self.shares.has_other_terms
-        has_scaled_term = len(graph.terms) > 1 and (self._has_mask or set(scales) != {1})
-        if self._other_parts.group and (has_optional_term or has_scaled_term):
-            watch_sums()
         nodes = [term.node for term in terms]
         return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
 
-    def of_value(self, graph: LossGraph, value: float, samples: int, whole: int) -> ScalarPart:
-        """Describes a scalar with this value, so that the machines can combine their parts."""
-        terms = graph.of_samples
-        divisors, scales = self._read_all(terms, samples, whole)
-        weights = [float(divisor) for divisor in divisors]
-        identities = map(partial(self._names.identify, samples=samples), terms, divisors)
-        nodes = [term.node for term in terms]
-        addends = term_contributions(graph.scalars[0], value, nodes)
-        if addends is None:
-            values = [0.0] * len(terms)
-            rest = _common_value(scales, 1.0) * value
-        else:
-            pairs = zip(nodes, scales, strict=True)
-            values = [scale * addends.get(node, 0.0) for node, scale in pairs]
-            rest = addends.get(None, 0.0)
-        return ScalarPart(
-            kind=zlib.crc32(repr(graph.kind).encode()),
-            loss=LossPart(samples, list(identities), weights),
-            values=values,
-            rest=rest,
-            weight=_common_value(weights, float(samples)),
-            has_values=addends is not None,
-        )
+    def common_divisor(self, graph: LossGraph, samples: int, whole: int) -> float:
+        """Returns the divisor that all terms of a scalar share; `samples` if there is none."""
+        divisors, _ = self._read_all(graph.of_samples, samples, whole)
+        return _common_value([*map(float, divisors)], float(samples))
 
     def _read_all(
         self, terms: Sequence[Term], samples: int, whole: int
@@ -269,15 +223,6 @@ class LossDivisors:
             self.why_inexact = "the loss adds means with different divisors"
         elif not (is_regular or is_same_in_step):
             self.why_inexact = "the script accumulates batches whose losses have unequal divisors"
-
-    def _check_shapes(self, shapes: list[tuple[int, ...]], samples: int) -> None:
-        """Sets `ignores_parts` if parts smaller than the first keep giving the same shapes."""
-        self._first_shapes = self._first_shapes or shapes
-        if len(shapes) != len(self._first_shapes):
-            return  # The loss has an optional term or one term per sample, which proves nothing.
-        if samples < self._first_samples and self._equal_passes >= 0:
-            self._equal_passes = self._equal_passes + 1 if shapes == self._first_shapes else -1
-            self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
 
 
 def _common_value(numbers: list[float], default: float) -> float:

@@ -15,7 +15,7 @@ from thinwire.base.host import Bytes
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
 Collect = Callable[[], Mapping[int, Bytes]]
 PostBytes = Callable[[bytes], Collect]
-WayOfLosses = Literal["none", "in frames", "by notes"]
+WayOfLosses = Literal["in frames", "by notes"]
 
 
 class OtherParts:
@@ -34,15 +34,10 @@ class OtherParts:
     def __init__(self) -> None:
         self.group: tuple[object, ...] = ()
         self.is_open = False
-        self.losses: WayOfLosses = "none"
+        self.losses: WayOfLosses = "in frames"
         self._swap: SwapNotes = lambda topic, numbers: []
         self._post_bytes: PostBytes | None = None
         self._call_roll: Callable[[], bool] | None = None
-
-    @property
-    def shares_losses(self) -> bool:
-        """Whether the script is to see the whole step's loss and metrics."""
-        return bool(self.group) and self.losses != "none"
 
     def follow(
         self,
@@ -75,7 +70,6 @@ class OtherParts:
         """Disables queries."""
         self.group = ()
         self.is_open = False
-        self.losses = "none"
         self._post_bytes = None
         self._call_roll = None
 
@@ -94,6 +88,18 @@ class OtherParts:
         # A machine that has read whole batches ahead has computed the other parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]
         return [row[1:] for row in counted]
+
+    def means[K: (int, str)](
+        self, topic: str, values: Mapping[K, float], weight: float, fraction: float
+    ) -> dict[K, float]:
+        """Returns the weighted mean of each value over the parts; {} if `rows` gives none."""
+        keys = sorted(values)
+        rows = self.rows(f"{topic} {keys}", [weight, *(values[key] for key in keys)], fraction)
+        if not rows:
+            return {}
+        weights, *columns = zip(*rows, strict=True)
+        pairs = zip(keys, columns, strict=True)
+        return {key: weighted_mean(column, weights) for key, column in pairs}
 
 
 def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:

@@ -10,6 +10,7 @@ calls for one step come in this order:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,18 +31,19 @@ from thinwire.coordination.plans.timer import time_after_kernels
 from thinwire.script.join_mode.split.at_model.costs import StepCost
 from thinwire.script.join_mode.split.at_model.splitter import ModelSplit
 from thinwire.script.join_mode.split.choice import SplitChoice
-from thinwire.script.join_mode.split.identities import TermNames
-from thinwire.script.join_mode.split.losses import LossGraphs, share_losses, whole_metrics
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.part import OpenBatch, Place, StepPart
 from thinwire.script.join_mode.split.policy import Loops, SplitPolicy
-from thinwire.script.join_mode.split.reads import LossReads
 from thinwire.script.join_mode.split.step import Step, StepTotal
+from thinwire.script.join_mode.split.terms import KnownTerms, LossGraph
 from thinwire.script.join_mode.split.ways import LoaderSplit, OpenWindow
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.roles import is_first_rank, local_ranks
 from thinwire.sync.common.carried import CarriedStateWatch
+
+MAX_CACHED_PASSES = 8
+"""The later passes of a step share one cache of their losses' terms."""
 
 
 class PartListener:
@@ -66,14 +68,14 @@ class _TrainingRecord:
     """What lasts for one training. A script may run several, one after the other.
 
     Args:
-        graphs: reads the training's losses.
+        known_terms: a cache for each pass of a step, since the passes may have different losses.
         carried: watches for a hidden state that the model carries from batch to batch.
         began_at: the time at which the script got its first part; 0 until then.
         first_gradient_at: the time at which the first step's last backward pass ended; else 0.
         device: where the latest loss was computed.
     """
 
-    graphs: LossGraphs = field(default_factory=LossGraphs)
+    known_terms: defaultdict[int, KnownTerms] = field(default_factory=lambda: defaultdict(dict))
     carried: CarriedStateWatch = field(default_factory=CarriedStateWatch)
     began_at: float = 0.0
     first_gradient_at: float = 0.0
@@ -97,7 +99,6 @@ class StepSplitter:
         step: the state of the current step.
         part: the part that the script has received last.
         trained_batches: the number of batches that have had a backward pass.
-        cut_parts: the number of parts that were less than a whole step.
         cutting_sweeps: the `BatchCutter` of each open sweep that has cut a batch.
     """
 
@@ -117,7 +118,6 @@ class StepSplitter:
         self._batch = OpenBatch()
         self.part = StepPart()
         self.trained_batches = 0
-        self.cut_parts = 0
         self.cutting_sweeps: WeakSet[object] = WeakSet()
         self.step_sampler = step_sampler
         self._activity = activity
@@ -126,7 +126,6 @@ class StepSplitter:
         self._settle_after_pass: Callable[[], None] | None = None
         # Records a loss whose value is known only after its backward pass.
         self._add_loss: Callable[[], None] | None = None
-        self._reads = LossReads(self.other_parts, self._present_part, TermNames(activity.models))
 
     def report_to(self, listener: PartListener) -> None:
         """Tells the run's kind of steps of all further parts."""
@@ -156,13 +155,17 @@ class StepSplitter:
         """Runs when the script captures a backward pass in a CUDA graph."""
         self.choice.pass_is_captured()
 
+    def gradient_is_read(self) -> None:
+        """Runs when the script gets a gradient of its weights that is not meant for a step."""
+        if not self._activity.is_evaluating:
+            self._at_model.gradient_is_read()
+
     # Parts.
 
     def record(self, part: StepPart) -> None:
         """Records a part that the script is about to train on."""
         training = self._training
         training.began_at = training.began_at or REAL.monotonic()
-        self.cut_parts += part.fraction < 1
         if current_thread() is not main_thread():
             part = part._replace(place=())  # How far a thread has read differs between machines.
         if part.place != self._batch.place:  # Loaders that are read in parallel form one batch.
@@ -170,9 +173,8 @@ class StepSplitter:
         self.part = part
         self.step.add_part(part)
         self._listener.part_begins()
-        if self.choice.splits_at_model:  # The script has the whole step's losses and states.
+        if self.choice.splits_at_model:  # The script has the whole step's states.
             return
-        self._reads.part_begins()
         if training.carried.is_relevant and part.place and is_first_rank():
             self._watch_carried_state(part)
 
@@ -240,15 +242,12 @@ class StepSplitter:
     @property
     def shares_losses(self) -> bool:
         """Whether the script has only its part's losses, and the machines exchange them."""
-        return self.other_parts.shares_losses and not self.choice.splits_at_model
+        return bool(self.other_parts.group) and not self.choice.splits_at_model
 
     def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
         """Averages a trainer's metrics over the parts; returns {} if they cannot be queried."""
-        return whole_metrics(metrics, self.other_parts, self._counted_fraction)
-
-    def _present_part(self) -> tuple[StepPart, bool] | None:
-        has_whole_losses = self._activity.is_evaluating or self.choice.splits_at_model
-        return None if has_whole_losses else (self.part, not self.is_idle)
+        fraction = self._counted_fraction
+        return self.other_parts.means("metrics", metrics, fraction, fraction)
 
     # Backward passes.
 
@@ -274,10 +273,8 @@ class StepSplitter:
             return
         self._training.device = loss.device
         self._at_model.pass_begins()
-        graph = self._training.graphs.read(loss, len(step.weights))
-        if not self.choice.splits_at_model:
-            self._training.graphs.look_for_decision(graph)
-            self._reads.pass_begins(graph)
+        known_terms = self._training.known_terms[min(len(step.weights), MAX_CACHED_PASSES)]
+        graph = LossGraph(loss, known_terms)
         if part.samples and isinstance(self.choice.split, LoaderSplit):
             self.choice.check_loader_split()
         weighing = self.choice.split.weigh(graph, part, step, counts=not self.is_idle)
@@ -298,26 +295,17 @@ class StepSplitter:
         passes_left = self.passes_left
         if passes_left is not None:
             self._listener.mark_micro_batch()
-        if self.other_parts.losses == "by notes" and not (
-            passes_left or self._activity.is_evaluating or is_capturing()
-        ):
+        is_complete = not (passes_left or self._activity.is_evaluating or is_capturing())
+        if self.other_parts.losses == "by notes" and self.shares_losses and is_complete:
             divisor = self.step.weights[-1] if self.step.weights else None
             weight = float(self.part.weight if divisor is None else divisor)
-            share_losses(self.step.losses, self.other_parts, weight, self._counted_fraction)
+            self.step.losses.share(self.other_parts, weight, self._counted_fraction)
         if (settle := self._settle_after_pass) is not None:
             self._settle_after_pass = None
             settle()
         if self._activity.has_new_optimizer or not self._training.first_gradient_at:
             # On a GPU, the pass has only been queued. Its time decides whether a machine may join.
             self._training.first_gradient_at = time_after_kernels(self._training.device)
-
-    @property
-    def decision(self) -> str:
-        """How the script or its trainer acts on the loss of a part; "" if it does not."""
-        if self.choice.splits_at_model:
-            return ""
-        fit = self._activity.fit
-        return (fit.decision if fit else "") or self._training.graphs.decision
 
     # Steps.
 

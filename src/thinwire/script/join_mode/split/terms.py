@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.function import BackwardCFunction
 
 from thinwire.base.private_apis.torch import saved_in
 from thinwire.script.join_mode.split.graph import Output, depends_on_samples, grad_operands
@@ -112,20 +111,12 @@ class LossGraph:
             self._known_terms[key] = flags
         return list(compress(self.terms, flags))
 
-    @property
-    def is_of_samples(self) -> bool:
-        """Whether the loss has a sum or mean over samples, or an opaque scalar that may be one."""
-        opaque = (node for node in self.scalars if isinstance(node, BackwardCFunction))
-        return bool(self.of_samples) or any(Output(node).shape == () for node in opaque)
-
-    def ignore_weights(self, up_to: float, of_sums: bool = True) -> None:
-        """Makes backward passes treat each small weight of a term as 1, as a warm-up later may."""
-        sums = [] if of_sums else [term for term in self.terms if term.entries is None]
+    def ignore_zero_weights(self) -> None:
+        """Makes backward passes treat a mean's weight of 0 as 1, as a warm-up later may."""
+        sums = (term for term in self.terms if term.entries is None)
         excluded = {factor.node for term in sums for factor in term.factors}
         for factor in (factor for node in self.scalars for factor in scalar_factor(node)):
-            # A tensor may be a statistic of the batch, whose changes must show.
-            limit = 0 if isinstance(factor.value, Tensor) else up_to
-            if not (factor.divides or factor.node in excluded) and -limit <= factor.value <= limit:
+            if not (factor.divides or factor.node in excluded) and factor.value == 0:
                 factor.node.register_hook(_pass_through)
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
@@ -229,28 +220,6 @@ def _was_number(value: Tensor) -> bool:
     if value.dtype == narrow:
         return False
     return narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
-
-
-def shape_before_mask(term: Term) -> tuple[int, ...]:
-    """Returns the shape of the tensor that a term reduces, or that a mask has selected it from.
-
-    The number of selected elements varies, so it does not show whether the batch has shrunk.
-    """
-    reduced = output = grad_operands(term.node)[0]
-    while len(operands := grad_operands(output.node)) == 1:
-        if _selects_by_mask(output.node):
-            return operands[0].shape
-        if operands[0].shape[:1] != output.shape[:1]:
-            break
-        output = operands[0]
-    return reduced.shape
-
-
-def _selects_by_mask(node: Any) -> bool:
-    name = _op_name(node)
-    indices = saved_in(node, "indices") if name == "Index" else ()
-    has_mask = any(index is not None and index.dtype == torch.bool for index in indices or ())
-    return has_mask or name == "MaskedSelect"
 
 
 def has_normalized_weights(term: Term) -> bool:

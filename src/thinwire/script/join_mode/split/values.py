@@ -1,7 +1,7 @@
 """Gives a script the loss of the whole step, so that all machines make the same decisions from it.
 
-The script's own tensors are overwritten after the backward pass. reads.py handles a script that
-reads them before the backward pass.
+The script's own tensors are overwritten after the backward pass. Until then they have the values of
+this machine's part, as under DDP.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from typing import SupportsFloat
 from torch import Tensor
 
 from thinwire.base.device_number import begin_read
+from thinwire.base.private_apis.python import names_of
 from thinwire.script.join_mode.split.divisors import Weighing
-from thinwire.script.join_mode.split.script_frames import frames_outside, scalars_in
+from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.watch.roles import script_frames
 
 SEARCHED_FRAMES = 3
 """The number of stack frames to search, since a loop may call `backward` through two functions."""
@@ -50,12 +52,12 @@ class LossValues:
         for place, tensor in by_place.items():
             # `data` shares memory with the script's tensor, but not its graph or version counter.
             local = self._last_scalars[place] = tensor.data
-            estimate = weighing.estimate(tensor.grad_fn, local)
+            estimate = weighing.estimate(tensor)
             if not all(weighing.scales.values()) and local.isnan():
-                local.fill_(estimate)  # The NaN only means that this part has no labels.
+                local.copy_(estimate)  # The NaN only means that this part has no labels.
             value = begin_read(local)
             self._local_values[place].append(value)
-            self._estimates[place].append(value if estimate is local else begin_read(estimate))
+            self._estimates[place].append(value if weighing.keeps_values else begin_read(estimate))
         self.passes += 1
 
     def means(self) -> dict[int, float]:
@@ -71,6 +73,17 @@ class LossValues:
                 last_value if math.isfinite(earlier_sum) else means[place]
             )
 
+    def share(self, other_parts: OtherParts, weight: float, fraction: float) -> None:
+        """Writes the whole step's values, if no gradient exchange carries them, and calls `clear`.
+
+        Args:
+            other_parts: queries the other machines.
+            weight: the count over which the losses are means.
+            fraction: the fraction of the step that this machine computes; 0 if its part is unused.
+        """
+        self.write(other_parts.means("losses", self.means(), weight, fraction))
+        self.clear()
+
     def clear(self) -> None:
         """Discards the recorded scalars, to begin a new step."""
         self.passes = 0
@@ -81,5 +94,6 @@ class LossValues:
 
 def _scalars_of_script() -> list[Tensor]:
     """Returns the variables of the calling functions that are scalars with a graph."""
-    frames = islice(frames_outside(()), SEARCHED_FRAMES)
-    return [scalar for frame in frames for scalar in scalars_in(frame).values()]
+    frames = islice(script_frames(), SEARCHED_FRAMES)
+    values = (value for frame in frames for value in names_of(frame).values())
+    return [v for v in values if type(v) is Tensor and v.grad_fn is not None and v.numel() == 1]

@@ -160,11 +160,6 @@ class LoaderSplit(Split):
             warn_once("inexact-split", OTHER_TERMS)
         return weighing
 
-    @property
-    def ignores_parts(self) -> bool:
-        """Whether the loss's tensors have kept their shapes although batches are cut."""
-        return self._divisors.ignores_parts
-
     def take_terms(self) -> int:
         return self._divisors.shares.take_terms()
 

@@ -27,10 +27,6 @@ class Stepping(PartListener, EpochListener, ABC):
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
         """Returns the `Skipper` for a trainer to catch up with, reusing `last` if still valid."""
 
-    @abstractmethod
-    def leave_out(self, seconds: float) -> None:
-        """Keeps a wait for other machines out of the current step's time."""
-
     def forget_times(self) -> None:
         """Discards this machine's step times, since another model begins to train."""
 

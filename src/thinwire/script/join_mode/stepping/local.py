@@ -62,7 +62,6 @@ from thinwire.script.join_mode.process.store import (
 )
 from thinwire.script.join_mode.requested import why_command_is_local
 from thinwire.script.join_mode.stepping.kind import Stepping
-from thinwire.script.join_mode.stepping.questions import RankQuestions
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
@@ -115,7 +114,6 @@ class LocalStepping(Stepping):
         self._has_logged_local = False
         # Only rounds that can restart have an entry.
         self._changes: WeakKeyDictionary[ScriptRounds, ModelChanges] = WeakKeyDictionary()
-        self._questions = RankQuestions(optimizer_registry, self)
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> None:
         has_others = self._optimizer_registry.arrive(optimizer, number, models)
@@ -126,14 +124,6 @@ class LocalStepping(Stepping):
             trained = param_indices(training_in(optimizer), params_of(optimizer))
             self._optimizer_registry.defer(optimizer, number, trained)
 
-    def part_begins(self) -> None:
-        # A query adds a round trip to the step, so only a script that needs one makes it.
-        trains = self._reporter is not None and (self._follower.rounds or self._follower.deferred)
-        if trains and self._data.splitter.decision:
-            self._questions.part_begins()
-        else:
-            self._data.other_parts.close()
-
     def _timers(self) -> list[StepTimer]:
         timers = (_keeper(rounds).step_counter.timer for rounds in self._follower.rounds)
         return [timer for timer in timers if timer is not None]
@@ -141,10 +131,6 @@ class LocalStepping(Stepping):
     def mark_micro_batch(self) -> None:
         for timer in self._timers():
             timer.mark_micro_batch()
-
-    def leave_out(self, seconds: float) -> None:
-        for timer in self._timers():
-            timer.leave_out(seconds)
 
     def epoch_ends(self, sweep: OpenSweep) -> None:
         for rounds in tuple(self._follower.rounds):

@@ -1,8 +1,6 @@
-"""Lets a rank query values from the other parts of a step, where no gradient exchange does so.
+"""Lets each of a machine's several ranks query the other parts of a synchronous step.
 
-With local steps, each query adds a round trip to the step, so it is made only for a script that
-makes decisions based on its training loss. With synchronous steps, a machine with several ranks
-also queries the divisors of the loss, or the outputs of a step that is split at the model.
+They ask for the loss and its divisors, or for the outputs of a step that is split at the model.
 
 A *part* is one machine's portion of a split step. Each query is an all-gather of *notes*, which are
 short lists of numbers, through the run's store.
@@ -11,10 +9,9 @@ short lists of numbers, through the run's store.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.warning import warn_once
 from thinwire.coordination.membership.waits import OFFLINE_AFTER
@@ -24,18 +21,13 @@ from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
-from thinwire.script.join_mode.split.other_parts import Collect, WayOfLosses
-from thinwire.script.join_mode.stepping.kind import Stepping
+from thinwire.script.join_mode.split.other_parts import Collect
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
 from thinwire.transport.listener.messages import Follow
 
 MIN_TIMEOUT = 30.0
 """A rank waits this many seconds for a note, plus twice the time since its previous part began."""
-DECIDES_BY_LOSS = (
-    "the script decides by its training loss (%s), so the machines exchange their losses in every "
-    "step. That costs a round trip; using a validation score instead avoids it"
-)
 LOSS_NOT_RECEIVED = (
     "machine %d has not sent its part of the loss in time, so the others go on without it until it "
     "has caught up. Decisions based on the training loss may then differ between machines"
@@ -47,18 +39,17 @@ class RankQuestions:
 
     Args:
         registry: the optimizers of this process.
-        stepping: is told how long each query has taken.
+        leave_out: is told how long each query has taken.
     """
 
-    def __init__(self, registry: OptimizerRegistry, stepping: Stepping) -> None:
+    def __init__(self, registry: OptimizerRegistry, leave_out: Callable[[float], None]) -> None:
         self._registry = registry
-        self._stepping = stepping
+        self._leave_out = leave_out
         self._data = registry.data
         self._active_machines: list[int] = []
         self._notes = Notes(registry.data.machine)
         began_at = registry.data.splitter.began_at
         self._part_start_times = deque([began_at or REAL.monotonic()], maxlen=2)
-        self._has_logged = False
         self._step_of_outputs: Turn | None = None
 
     def part_begins(self) -> None:
@@ -69,11 +60,7 @@ class RankQuestions:
         has_others = len(plan.members) > 1 and not self._data.step_sampler.skims
         self._active_machines = plan.active_machines
         group = (*plan.active_machines, plan.members) if has_others else ()
-        losses: WayOfLosses = "by notes" if splitter.decision else "none"
-        self._data.other_parts.follow(group, self._swap, losses, self._post_bytes)
-        if splitter.shares_losses and not (self._has_logged or own_ranks()[0]):
-            self._has_logged = True
-            LOG.info(DECIDES_BY_LOSS, splitter.decision)
+        self._data.other_parts.follow(group, self._swap, "by notes", self._post_bytes)
 
     @cached_property
     def _folder(self) -> NoteFolder:
@@ -111,7 +98,7 @@ class RankQuestions:
         timeout = MIN_TIMEOUT + 2 * (start_time - self._part_start_times[0])
         gathering = self._folder.all_gather(self._step(), self._active_machines, note, timeout)
         notes = self._driver.drive(unless_stopped(gathering)) or {}
-        self._stepping.leave_out(REAL.monotonic() - start_time)
+        self._leave_out(REAL.monotonic() - start_time)
         if self._folder.missed and own_ranks()[0] == 0:
             warn_once("machines-differ", LOSS_NOT_RECEIVED % min(self._folder.missed))
         return notes

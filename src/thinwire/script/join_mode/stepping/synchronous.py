@@ -61,7 +61,7 @@ class SynchronousStepping(Stepping):
         )
         self._signals: Interrupts | None = None
         # A single rank's session exchanges the notes of a step itself.
-        self._questions = RankQuestions(registry, self) if own_ranks()[1] > 1 else None
+        self._questions = RankQuestions(registry, self._leave_out) if own_ranks()[1] > 1 else None
 
     # An optimizer's first step.
 
@@ -131,7 +131,7 @@ class SynchronousStepping(Stepping):
         if self.session is not None and self.session.stepper is not None:
             self.session.stepper.timer.mark_micro_batch()
 
-    def leave_out(self, seconds: float) -> None:
+    def _leave_out(self, seconds: float) -> None:
         if self.session is not None and self.session.stepper is not None:
             self.session.stepper.timer.leave_out(seconds)
 

@@ -10,13 +10,12 @@ with a learning rate of zero.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from thinwire.base.own_time import OWN_TIME
@@ -24,6 +23,7 @@ from thinwire.base.private_apis.torch import is_capturing, never_compiled
 from thinwire.local_steps.worker.held import params_of, training_in
 from thinwire.script.follower import Synchronous
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps, CountStart
+from thinwire.script.join_mode.optimizers.rates import LearningRates
 from thinwire.script.join_mode.synchronous.additivity import NO_LOSS, has_gradient
 from thinwire.script.join_mode.synchronous.gradient_watch import GradientWatch
 from thinwire.script.join_mode.synchronous.gradients import GradientMarks, PassCounter
@@ -235,7 +235,9 @@ class SynchronousSteps(CountedSteps, Synchronous):
         """Keeps a step from changing the weights if it must not. Returns what undoes that."""
         undo = ExitStack()
         if outcome is StepOutcome.FAST_FORWARDED:
-            undo.enter_context(_zero_rates(optimizer))
+            rates = LearningRates(optimizer)
+            rates.override([0.0] * len(optimizer.param_groups))
+            undo.callback(rates.restore)
         elif outcome not in (None, StepOutcome.TAKEN) or self._has_nan_of_other_optimizer(
             optimizer
         ):
@@ -287,17 +289,6 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if self._data.activity.fit is not None:  # Any other script may just have a new optimizer.
             self._session.training_ends()
         super().end()
-
-
-@contextmanager
-def _zero_rates(optimizer: Optimizer) -> Iterator[None]:
-    groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
-    rates = [group["lr"] for group in groups]
-    for group, rate in zip(groups, rates, strict=True):
-        group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
-    yield
-    for group, rate in zip(groups, rates, strict=True):
-        group["lr"] = rate
 
 
 class CatchUpSkipper:

@@ -23,11 +23,9 @@ class Fit(NamedTuple):
         last_step: the step at which the trainer ends; 0 if unknown.
         counts_epochs: whether the trainer ends after some epochs, and not after some steps.
         can_skip: whether the trainer can skip steps, and their batches.
-        decision: how the trainer acts on its training loss; "" if it does not.
     """
 
     state: TrainerState
     last_step: int
     counts_epochs: bool
     can_skip: bool
-    decision: str

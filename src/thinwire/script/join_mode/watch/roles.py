@@ -385,7 +385,7 @@ class LoaderRoles:
             return False
         if not role.training_functions:
             return False
-        frames = (f for f in _script_frames() if f.f_code not in role.training_functions)
+        frames = (f for f in script_frames() if f.f_code not in role.training_functions)
         return any(map(has_loop_ahead, frames))
 
     def _warn_of_sharded_length(self, role: LoaderRole, stack: CallStack) -> None:
@@ -457,7 +457,7 @@ class LoaderRoles:
         role.trains = True
         role.sweep_trained[stack] = True
         role.last_eval_sweep = None
-        role.training_functions.update(frame.f_code for frame in _script_frames())
+        role.training_functions.update(frame.f_code for frame in script_frames())
 
     def record_eval_sweep(self, role: LoaderRole, stack: CallStack) -> None:
         """Records that a sweep ended without training, and verifies the lengths given earlier."""
@@ -465,7 +465,7 @@ class LoaderRoles:
         role.trains = bool(role.trains)
         role.sweep_trained[stack] = False
         # A generator or a progress bar may lie between the loader and the function that reads it.
-        readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
+        readers = [frame for frame in script_frames() if not _is_iterator_wrapper(frame)]
         # `[1:]` drops the reading function, so that any of its lines matches later.
         role.last_eval_sweep = steps, _call_stack(readers)[1:]
         for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
@@ -524,32 +524,30 @@ def local_ranks() -> int:
 
 def is_read_by_trainer() -> bool:
     """Returns False if the script reads a trainer's loader itself, as to compute its mean."""
-    frames = _script_frames()
+    frames = [*script_frames()]
     # `Trainer` fetches its batches in this method, which a script may override.
     if any(frame.f_code.co_name == "get_batch_samples" for frame in frames):
         return True
     return any(package_of(frame) in TRAINER_PACKAGES for frame in frames[:1])
 
 
-def _script_frames() -> list[FrameType]:
-    """Returns the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
+def script_frames() -> Iterator[FrameType]:
+    """Yields the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
     frame: FrameType | None = sys._getframe(1)
-    frames = []
     while frame is not None:
         if package_of(frame) not in LIBRARY_PACKAGES:
-            frames.append(frame)
+            yield frame
         frame = frame.f_back
-    return frames
 
 
 def frame_of_script() -> FrameType | None:
     """Returns the script's innermost frame on the current call stack."""
-    return next(iter(_script_frames()), None)
+    return next(script_frames(), None)
 
 
 def stack_of_script() -> CallStack:
     """Returns the script's source lines on the current call stack."""
-    return _call_stack(_script_frames())
+    return _call_stack([*script_frames()])
 
 
 def _call_stack(frames: list[FrameType]) -> CallStack:

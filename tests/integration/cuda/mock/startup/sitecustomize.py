@@ -7,7 +7,7 @@ from importlib.machinery import PathFinder
 AFTER = {
     "torch": "tests.integration.cuda.mock.operations",
     "thinwire.kernels.gpu": "tests.integration.cuda.mock.kernels",
-    "thinwire.script.join_mode.split.script_frames": "tests.integration.cuda.mock.frames",
+    "thinwire.script.join_mode.watch.roles": "tests.integration.cuda.mock.frames",
     "trl.kernels.chunked_logprob": "tests.integration.cuda.mock.trl_loss",
 }
 """Modules, and the part of the mock that is installed once each is imported."""

@@ -13,9 +13,10 @@ from __future__ import annotations
 import inspect
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -23,7 +24,7 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.base.private_apis.deferred import Deferred, present_dispatch_keys
-from thinwire.base.private_apis.module_calls import Call, flatten, unflatten
+from thinwire.base.private_apis.module_calls import Call, flatten_result
 from thinwire.base.private_apis.torch import eagerly, version_of
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.split.at_model.check import Kind, Layout, loss_checksum, weight_of
@@ -44,10 +45,17 @@ from thinwire.script.join_mode.split.at_model.rows import (
     select,
     snapshot,
 )
-from thinwire.script.join_mode.split.at_model.state import generators_of, seeded, without_trace
+from thinwire.script.join_mode.split.at_model.state import (
+    generators_of,
+    seeded,
+    switched_off,
+    without_trace,
+)
 from thinwire.script.join_mode.split.terms import LossGraph
 from thinwire.script.join_mode.watch.generators import derive_seed
 
+MAX_DEPTH = 32
+"""At most this many calls hand their rows on to each other, since a repeat recurses through all."""
 LATE_GRADIENT = (
     "the script asks for the gradient of a module's output, which it has already passed to another "
     "module. Each machine has that gradient only for its own rows. Call retain_grad() on the "
@@ -96,6 +104,7 @@ class SplitCall:
 
     Attributes:
         has_new_term: whether some machine's loss has had a term that the check has not seen.
+        depth: the most calls through which rows have passed without being gathered, with this one.
     """
 
     def __init__(
@@ -124,23 +133,25 @@ class SplitCall:
         self._dispatch_keys = present_dispatch_keys()
         inputs = arguments.cut_tensors
         self._origins = {id(t): origin for t in inputs if (origin := origin_of(t, shares))}
-        earlier = (batch for origin in self._origins.values() for batch in origin.call._batches)
+        earlier_calls = [origin.call for origin in self._origins.values()]
+        self.depth: int = 1 + max((call.depth for call in earlier_calls), default=0)
+        earlier = {id(batch): batch for call in earlier_calls for batch in call._batches}
         new_inputs = [tensor for tensor in inputs if id(tensor) not in self._origins]
-        self._batches: tuple[Tensor, ...] = (*earlier, *map(sample_of, new_inputs))
-        self._backward = _Backward(shares)
+        self._batches: tuple[Tensor, ...] = (*earlier.values(), *map(sample_of, new_inputs))
+        self._backward = _Backward(shares, peers)
 
     def run(self) -> Any:
         """Returns the whole outputs."""
         shares = self.shares
         kinds = self._layout.kinds
-        self._peers.call_begins(self._device)
+        self._peers.call_begins(self._device, shares.seed)
         # A compiled graph would hide the divisor of a mean, by which the parts are weighted.
         stance = eagerly() if Kind.MEAN in kinds else nullcontext()
         with stance, self._own_generators(shares.machine):
             result = self._arguments.apply(self._call, shares.own_rows, self._own_rows_of)
-        parts, structure = flatten(result)
+        parts, rebuild = flatten_result(result)
         topic = zlib.crc32(f"{shares.seed} {shares.rows} {self._layout.parameters}".encode())
-        lineage = Lineage(topic, self._repeat_without_graph, self._batches)
+        lineage = Lineage(topic, self._repeat, self._batches)
         outputs = [
             self._whole_rows(own, Source(lineage, index)) if kind is Kind.ROWS else own
             for index, (own, kind) in enumerate(zip(parts, kinds, strict=True))
@@ -156,7 +167,7 @@ class SplitCall:
             whole = partial(torch.full_like, parts[index], value)
             pass_back = partial(self._backward.pass_back, index)
             outputs[index] = _stand_for_whole(parts[index], whole, pass_back)
-        return unflatten(outputs, structure)
+        return rebuild(iter(outputs))
 
     def _own_rows_of(self, tensor: Tensor) -> Tensor:
         origin = self._origins.get(id(tensor))
@@ -195,8 +206,8 @@ class SplitCall:
 
         def repeat(machine: int, repeats: Repeats) -> list[Tensor]:
             with torch.enable_grad():
-                outputs = self._repeat(machine)
-            repeats[lineage] = _without_graphs(outputs)
+                outputs = self._repeat(machine, {})
+            repeats[lineage] = [t.detach() if torch.is_tensor(t) else t for t in outputs]
             return [self._summarize(outputs, shares.rows[machine])]
 
         source = Source(Lineage(lineage.topic - 1, repeat, self._batches), 0)
@@ -228,7 +239,7 @@ class SplitCall:
         forms = self._layout.compiled_forms
         if key not in forms:
             result = self._call_again(rows, partial(select, positions=rows), self.shares.machine)
-            forms[key] = loss_checksum(flatten(result)[0])
+            forms[key] = loss_checksum(flatten_result(result)[0])
         return forms[key]
 
     def _whole_scalars(self, summaries: Mapping[int, _PartSummary]) -> dict[int, float]:
@@ -245,20 +256,20 @@ class SplitCall:
             values[index] = sum(factors[m] * summaries[m].values[position] for m in counted)
         return values
 
-    def _repeat_without_graph(self, machine: int, _: Repeats) -> list[Any]:
-        return _without_graphs(self._repeat(machine))
-
-    def _repeat(self, machine: int) -> list[Any]:
+    def _repeat(self, machine: int, repeats: Repeats) -> Sequence[Any]:
         """Returns the outputs of a machine's rows, as that machine has computed them."""
         rows = self.shares.rows[machine]
 
         def rows_of(tensor: Tensor) -> Tensor:
             if (origin := self._origins.get(id(tensor))) is None:
                 return select(tensor, rows)
-            earlier: Tensor = origin.call._repeat(machine)[origin.number]
+            earlier: Tensor = origin.call._repeat(machine, repeats)[origin.number]
             return earlier
 
-        return flatten(self._call_again(rows, rows_of, machine))[0]
+        if self not in repeats:
+            outputs = flatten_result(self._call_again(rows, rows_of, machine))[0]
+            repeats[self] = [with_rows_outermost(t) if torch.is_tensor(t) else t for t in outputs]
+        return repeats[self]
 
     def _call_again(
         self, rows: Positions, rows_of: Callable[[Tensor], Tensor], machine: int
@@ -268,7 +279,9 @@ class SplitCall:
             stack.enter_context(self._dispatch_keys())  # An operator may be waiting for the rows.
             stack.enter_context(self._peers.inside_call())
             stack.enter_context(self._own_generators(machine))
-            stack.enter_context(_without_statistics(self._module))
+            # No `WriteLog` would see a normalization layer update its statistics.
+            training_layers = (layer for layer in self._module.modules() if layer.training)
+            stack.enter_context(switched_off("track_running_stats", training_layers))
             stack.enter_context(without_trace(self._module))
             stack.enter_context(self._autocast())
             stack.enter_context(eagerly())
@@ -283,20 +296,24 @@ class SplitCall:
             with torch.no_grad():
                 seeds = self._backward.gradients_of(machine)
             with torch.enable_grad():
-                outputs = self._repeat(machine)
+                outputs = self._repeat(machine, {})
             grads = grad([outputs[n] for n in seeds], params, [*seeds.values()], allow_unused=True)
             for p, each in zip(params, grads, strict=True):
                 if each is not None:
                     p.grad = torch.zeros_like(p) if p.grad is None else p.grad
                     p.grad.add_(each, alpha=factors[machine])
 
+    @property
+    def kept_bytes(self) -> int:
+        """The memory that is kept so that `add_gradients` can repeat the passes so far."""
+        tensors: list[Tensor] = []
+        for gradient in chain.from_iterable(self._backward.gradients.values()):
+            tensors += gradient.lineage.operands if isinstance(gradient, Source) else [gradient]
+        return sum(tensor.nbytes for tensor in tensors)
+
     def forget_gradients(self) -> None:
         """Discards the gradients of the backward passes so far."""
         self._backward.gradients.clear()
-
-
-def _without_graphs(outputs: Sequence[Any]) -> list[Any]:
-    return [with_rows_outermost(t.detach()) if torch.is_tensor(t) else t for t in outputs]
 
 
 class _Backward:
@@ -308,21 +325,24 @@ class _Backward:
             that is split itself, only the source is kept.
     """
 
-    def __init__(self, shares: Shares) -> None:
+    def __init__(self, shares: Shares, peers: Peers) -> None:
         self.factors: dict[int, dict[int, float]] = {}
         self.gradients: dict[int, list[Tensor | Source]] = defaultdict(list)
         self._shares = shares
+        self._peers = peers
 
     def pass_back(self, index: int, gradient: Tensor) -> Tensor:
         """Returns the gradient for this machine's part of an output, given that of the whole."""
         shares = self._shares
+        # Another optimizer's exchange may have changed the plan since the call, as in a GAN.
+        fraction = self._peers.fraction
         rows = split_rows_of(gradient)
         # A gradient that gets a graph of its own must pass through autograd.
         if rows and rows.part and rows.shares.match(shares) and not torch.is_grad_enabled():
             self.gradients[index].append(rows.part.source)
-            return rows.part.own / shares.fraction
+            return rows.part.own / fraction
         self.gradients[index].append(snapshot(gradient))
-        return self._part_of(gradient, index, shares.machine, shares.own_rows) / shares.fraction
+        return self._gradient_of_rows(gradient, index, shares.machine, shares.own_rows) / fraction
 
     def gradients_of(self, machine: int) -> dict[int, Tensor]:
         """Returns the gradient for a machine's part of each output, summed over the passes."""
@@ -332,14 +352,16 @@ class _Backward:
         def part_of(index: int, gradient: Tensor | Source) -> Tensor:
             if isinstance(gradient, Source):
                 return gradient.repeat(machine, repeats)
-            return self._part_of(gradient, index, machine, rows)
+            return self._gradient_of_rows(gradient, index, machine, rows)
 
         return {
             index: torch.stack([part_of(index, each) for each in gradients]).sum(0)
             for index, gradients in self.gradients.items()
         }
 
-    def _part_of(self, gradient: Tensor, index: int, machine: int, rows: Positions) -> Tensor:
+    def _gradient_of_rows(
+        self, gradient: Tensor, index: int, machine: int, rows: Positions
+    ) -> Tensor:
         if index in self.factors:
             return gradient * self.factors[index].get(machine, 0.0)
         return select(gradient, rows, len(gradient) // self._shares.all_rows)
@@ -367,7 +389,8 @@ def origin_of(tensor: Tensor, shares: Shares) -> _Origin | None:
     if not isinstance(tensor.provider, SplitRows) or tensor.provider.may_have_changed:
         return None
     has_one_per_row = len(origin.own) == len(shares.own_rows)
-    return origin if has_one_per_row and origin.call.shares.match(shares) else None
+    can_continue = origin.call.shares.match(shares) and origin.call.depth < MAX_DEPTH
+    return origin if has_one_per_row and can_continue else None
 
 
 class _Whole(torch.autograd.Function):
@@ -386,18 +409,3 @@ class _Whole(torch.autograd.Function):
 
 
 _stand_for_whole: Callable[..., Any] = _Whole.apply
-
-
-@contextmanager
-def _without_statistics(module: nn.Module) -> Iterator[None]:
-    """Keeps normalization layers from updating their statistics, which no `WriteLog` would see."""
-    layers = [
-        m for m in module.modules() if getattr(m, "track_running_stats", False) and m.training
-    ]
-    for layer in layers:
-        vars(layer)["track_running_stats"] = False
-    try:
-        yield
-    finally:
-        for layer in layers:
-            vars(layer)["track_running_stats"] = True

@@ -24,6 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
@@ -32,6 +33,7 @@ from thinwire.base import host
 from thinwire.base.private_apis.module_calls import (
     Call,
     flatten,
+    flatten_result,
     outside_write_logs,
 )
 from thinwire.base.private_apis.torch import eagerly, version_of
@@ -42,6 +44,7 @@ from thinwire.script.join_mode.split.at_model.state import (
     Changes,
     generators_of,
     seeded,
+    switched_off,
     without_trace,
 )
 from thinwire.script.join_mode.split.at_model.traces import RowTrace
@@ -66,6 +69,7 @@ KEPT_COLUMNS = 2048
 GRADIENT_ENTRIES = 64
 """About this many entries of each parameter's gradient are compared."""
 DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
+NUMBERS = (int, float, torch.Size)
 MIXES_ROWS = "has outputs for a sample that depend on the other samples"
 
 
@@ -126,7 +130,7 @@ def weight_of(divisors: LossDivisors, scalar: Tensor, rows: int, all_rows: int) 
     """Returns the count over which a scalar is a mean, such as its labels; else its rows."""
     if scalar.grad_fn is None:
         return float(rows)
-    return divisors.of_value(LossGraph(scalar), float(scalar.data), rows, all_rows).weight
+    return divisors.common_divisor(LossGraph(scalar), rows, all_rows)
 
 
 def loss_checksum(outputs: Sequence[Any]) -> int:
@@ -146,9 +150,10 @@ def check_call(module: nn.Module, call: Call, arguments: Arguments) -> Layout:
         raise NotAdditive(f"gets no tensor with at least {MIN_ROWS} rows")
     if not all(map(is_harmless, hooks_in(module))):
         raise NotAdditive("has a forward hook, which would see only a part")
+    noisy_layers = [m for m in module.modules() if isinstance(m, DROPOUTS + BATCH_NORMS)]
     eager_rows = arguments.rows
     while True:
-        with suppress(torch.OutOfMemoryError), _without_noise(module):
+        with suppress(torch.OutOfMemoryError), switched_off("training", noisy_layers):
             return _check(module, call, arguments, eager_rows)
         # Smaller tensors would split the cached blocks, which could then not be released.
         torch.cuda.empty_cache()
@@ -166,7 +171,6 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
     # The rows are spread out, since a batch may be sorted.
     sample = tuple(row * rows // count for row in range(count))
     trace = passes.trace(sample[:MIN_EAGER_ROWS])
-    keeps_rows = trace.has_kept_rows()
     # The sample is first, since only eager passes show what a call does to its module.
     of_sample = passes.compare(sample, has_gradients=True)
     comparison = of_sample if sample == all_rows else passes.compare(all_rows, has_gradients=False)
@@ -176,7 +180,7 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
         among_others = passes.run(tuple(row - row % 3 for row in all_rows), seed=0)
         comparison.check_first_part(among_others, kinds)
     of_sample.check_gradients(kinds)
-    if keeps_rows:  # The script could read that tensor, or add it to its loss.
+    if trace.keeps_rows:  # The script could read that tensor, or add it to its loss.
         raise NotAdditive("keeps a tensor of its samples beside its outputs")
     # The dropout that was switched off is random, too.
     has_dropout = passes.has_dropout or any(isinstance(m, DROPOUTS) for m in module.modules())
@@ -184,18 +188,6 @@ def _check(module: nn.Module, call: Call, arguments: Arguments, eager_rows: int)
     parameters = len([*module.parameters()])
     is_random = passes.is_random or has_dropout
     return Layout(kinds, passes.divisors, is_random, form, trace.reads_values, parameters, {})
-
-
-@contextmanager
-def _without_noise(module: nn.Module) -> Iterator[None]:
-    layers = [m for m in module.modules() if m.training and isinstance(m, DROPOUTS + BATCH_NORMS)]
-    for layer in layers:
-        layer.training = False
-    try:
-        yield
-    finally:
-        for layer in layers:
-            layer.training = True
 
 
 def _tolerance(module: nn.Module, dtypes: set[torch.dtype]) -> float:
@@ -263,7 +255,13 @@ class _Passes:
             stack.enter_context(without_trace(self._module))
             stack.enter_context(self._without_dropout)
             stack.enter_context(trace.recording())
-            self._forward(positions, trace.add_rows)
+            outputs = self._forward(positions, trace.add_rows)
+        # Rows inside an object that could not be opened would reach the script as a part.
+        objects = [each for each in outputs if not torch.is_tensor(each)]
+        del outputs
+        trace.look_for_kept_rows()
+        if any(isinstance(each, np.ndarray) for each in objects):
+            raise NotAdditive("returns a NumPy array")
         self._dtypes = trace.dtypes
         return trace
 
@@ -322,7 +320,7 @@ class _Passes:
         )
         pairs = zip(self._generators, states, strict=True)
         self.is_random |= not all(each.get_state().equal(state) for each, state in pairs)
-        return flatten(result)[0]
+        return flatten_result(result)[0]
 
     def _watched_call(self, *args: Any, **kwargs: Any) -> Any:
         """Makes the call, and refuses a write to its arguments, which only a copy would get."""
@@ -354,7 +352,7 @@ class _Passes:
         """Returns some entries of each parameter's gradient."""
         with outside_write_logs():
             # A sum times zero is the usual way to give unused parameters a gradient.
-            LossGraph(loss).ignore_weights(up_to=0, of_sums=False)
+            LossGraph(loss).ignore_zero_weights()
         grad = inspect.unwrap(torch.autograd.grad)  # This is no pass of the script.
         # Given tensors, `grad` would suspend `WithoutDropout`, which a checkpoint needs to repeat
         # its forward pass.
@@ -400,7 +398,7 @@ def _without_graph(value: Any) -> Any:
     """Returns a tensor or a number. Any other object is not compared, and may hold a graph."""
     if torch.is_tensor(value):
         return value.detach()
-    return value if isinstance(value, int | float) else None
+    return value if isinstance(value, NUMBERS) else None
 
 
 def _sample_of_columns(output: Any) -> Any:
@@ -439,7 +437,7 @@ class _Comparison(NamedTuple):
         again = self.again.outputs[index]
         pieces = [result.outputs[index] for result in self.results]
         if not torch.is_tensor(whole):
-            if isinstance(whole, int | float) and any(piece != whole for piece in pieces):
+            if isinstance(whole, NUMBERS) and any(piece != whole for piece in pieces):
                 raise NotAdditive("returns a Python number that depends on the rows")
             return Kind.SAME
         if not whole.dim():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Hashable
 from weakref import WeakKeyDictionary
 
@@ -21,7 +22,7 @@ from thinwire.script.join_mode.split.at_model.hooks import UserHooks
 from thinwire.script.join_mode.split.at_model.rows import Arguments
 from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
 from thinwire.script.join_mode.split.modules import BATCH_NORMS
-from thinwire.script.join_mode.split.script_frames import frames_outside, is_inside, source_line
+from thinwire.script.join_mode.watch.roles import script_frames
 
 MAX_CHECKS = 16
 """The number of kinds of call that are checked for each module. Any further one stays whole."""
@@ -40,13 +41,22 @@ class CallChecks:
         self.cut: Cut | None = None
         self.refusal = ""
         self.seconds = 0.0
+        self._refuses_all = False
         self._hooks = UserHooks()
         self._layouts: WeakKeyDictionary[nn.Module, dict[Hashable, Layout | None]] = (
             WeakKeyDictionary()
         )
 
+    def refuse_all(self, reason: str) -> None:
+        """Keeps all further calls whole."""
+        self._refuses_all = True
+        self.cut = None
+        self.refusal = reason
+
     def layout_of(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         """Returns how a call is split, and checks it if it is the first of its kind."""
+        if self._refuses_all:
+            return None
         layouts = self._layouts.setdefault(module, {})
         signature = arguments.signature, self._hooks.ids_in(module)
         if signature in layouts or len(layouts) >= MAX_CHECKS:
@@ -65,7 +75,8 @@ class CallChecks:
         return layout
 
     def _check(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
-        if is_inside("torch.utils.checkpoint"):
+        modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+        if "torch.utils.checkpoint" in modules:
             self._refuse(module, "runs inside a checkpoint")
             return None
         start_time = REAL.monotonic()
@@ -78,7 +89,8 @@ class CallChecks:
             self.seconds += REAL.monotonic() - start_time
 
     def _refuse(self, module: nn.Module, fault: str) -> None:
-        place = source_line(next(frames_outside(())))
+        frame = next(script_frames())
+        place = f"line {frame.f_lineno} of {frame.f_code.co_filename}"
         self.refusal = self.refusal or f"the {type(module).__name__} that {place} calls {fault}"
 
 

@@ -29,17 +29,24 @@ from thinwire.base.host import Bytes
 from thinwire.base.private_apis.deferred import Deferred
 from thinwire.base.private_apis.torch import in_backward
 from thinwire.base.system import REAL
+from thinwire.base.warning import warn_once
 from thinwire.script.join_mode.split.at_model.outputs import Repeats, Source, SplitRows
 from thinwire.script.join_mode.split.at_model.rows import are_close, fingerprint_of, sample_of
 from thinwire.script.join_mode.split.at_model.scalars import PendingScalars
 
-SMALL_BYTES = 1 << 14
-"""Rows of this size cost less than the round trip that they may save."""
+SMALL_ELEMENTS = 1 << 13
+"""A whole tensor of this size costs less than the round trip that it may save. Bytes would not do,
+since machines of different precisions must agree on what is small."""
 MAX_AGE = 4
 """A tensor that the script keeps for this many steps is gathered, since its weights are gone."""
 BATCH_TOLERANCE = 1e-3
 OPERAND_TOLERANCE = 0.02
 """Fingerprints count as equal within these fractions. An operand may be in another precision."""
+NEWER_WEIGHTS = (
+    "the script reads a large output of its model after the optimizer's step, and another machine "
+    "has not sent its rows. They were computed again, with the new weights. Read that output "
+    "before the step, or on all machines alike"
+)
 _FLOATS = {str(dtype): dtype for dtype in (torch.bfloat16, torch.float16, torch.float32)}
 """The types in which machines of different precisions may compute one tensor."""
 _LENGTH = struct.Struct("<I")
@@ -56,8 +63,12 @@ class Peers(Protocol):
     def may_wait(self) -> bool:
         """Whether this thread may use the link now. In a backward pass, the gradient has it."""
 
-    def call_begins(self, device: torch.device) -> None:
-        """Records the random generators before a split call on a device."""
+    @property
+    def fraction(self) -> float:
+        """This machine's weight in the next mean of the gradients."""
+
+    def call_begins(self, device: torch.device, seed: int) -> None:
+        """Records the random generators before a split call on a device; see `Shares`."""
 
     def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
         """Sends a note. Returns a function that waits for those of the other machines."""
@@ -67,7 +78,7 @@ class Peers(Protocol):
 
     @property
     def generators(self) -> Sequence[int]:
-        """The checksums of this machine's random generators before its latest call."""
+        """The seed of this machine's latest call, and the checksums of its generators before."""
 
     def inside_call(self) -> AbstractContextManager[None]:
         """Returns a context in which no further call is split."""
@@ -112,7 +123,6 @@ class _Tracked(NamedTuple):
     rows: ref[SplitRows]
     tensor: ref[Deferred]
     is_wanted: bool
-    step: int
 
 
 class _Draft:
@@ -175,6 +185,7 @@ class Notes:
     Attributes:
         scalars: the sums that wait for those tensors.
         traffic: that of the present step.
+        steps: the number of steps that have ended.
     """
 
     def __init__(self, peers: Peers) -> None:
@@ -183,7 +194,7 @@ class Notes:
         self._peers = peers
         self._tracked: list[_Tracked] = []
         self._topics: Counter[int] = Counter()
-        self._steps = 0
+        self.steps = 0
         # The note of the present backward pass, and what collects the answers once it is sent.
         self._draft: _Draft | None = None
         self._collect: Callable[[], Mapping[int, Bytes]] | None = None
@@ -193,10 +204,8 @@ class Notes:
         rows = tensor.provider
         assert isinstance(rows, SplitRows)
         if not in_backward():
-            is_small = rows.part is not None and rows.part.own.nbytes <= SMALL_BYTES
-            self._tracked.append(
-                _Tracked(ref(rows), ref(tensor), is_wanted and is_small, self._steps)
-            )
+            is_small = tensor.numel() <= SMALL_ELEMENTS
+            self._tracked.append(_Tracked(ref(rows), ref(tensor), is_wanted and is_small))
         return tensor
 
     def count(self, topic: int) -> int:
@@ -215,7 +224,7 @@ class Notes:
             rows = each.rows()
             if rows is None or rows.view_of or rows.is_known:
                 continue
-            if each.is_wanted or self._steps - each.step >= MAX_AGE:
+            if each.is_wanted or self.steps - rows.shares.step >= MAX_AGE:
                 due[rows] = None
         return [*due]
 
@@ -229,12 +238,14 @@ class Notes:
         self._receive()
         if rows.is_known:
             return
+        assert rows.part is not None
+        is_large = rows.part.own.numel() > SMALL_ELEMENTS
         draft = _Draft(self._due(rows))
         note = draft.to_bytes(self._peers.generators)
         start_time = REAL.monotonic()
         answers = self._read(self._peers.post(note)())
         self.traffic.waits += 1
-        if draft.entries[0].size > SMALL_BYTES:
+        if is_large:
             self.traffic.seconds += REAL.monotonic() - start_time
         for entries in answers.entries.values():
             if all(entry.topic != draft.entries[0].topic for entry, _ in entries):
@@ -268,7 +279,7 @@ class Notes:
 
     def step_ends(self) -> Traffic:
         """Returns the traffic of a step that has had its exchange."""
-        self._steps += 1
+        self.steps += 1
         self._topics.clear()
         kept = []
         for each in self._tracked:
@@ -347,6 +358,8 @@ class Notes:
             elif self._peers.needs_no_values or not own.numel():
                 piece = own[:1].expand(shape)
             else:
+                if shares.step < self.steps:
+                    warn_once("inexact-split", NEWER_WEIGHTS)
                 start_time = REAL.monotonic()
                 piece = source.repeat(machine, answers.repeats[machine])
                 self.traffic.seconds += REAL.monotonic() - start_time

@@ -35,31 +35,25 @@ class Shares(NamedTuple):
         rows: the rows of each machine that has a share.
         all_rows: the number of the call's rows.
         own_rows: the rows that this machine computes, even if it has no share.
-        fraction: this machine's weight in the mean of the step's gradients.
         seed: a number for the call that is equal on all machines.
-        step: identifies the call's step in this process.
+        step: the number of exchanges that this process has had before the call.
     """
 
     machine: int
     rows: Mapping[int, Positions]
     all_rows: int
     own_rows: Positions
-    fraction: float
     seed: int
-    step: object = None
+    step: int
 
     def match(self, other: Shares) -> bool:
         """Returns whether another call belongs to the same step, and is divided alike."""
-        if self is other:
-            return True
-        return self.step is other.step and (self.rows, self.own_rows) == (
-            other.rows,
-            other.own_rows,
-        )
+        has_same_rows = self.rows == other.rows and self.own_rows == other.own_rows
+        return self.step == other.step and has_same_rows
 
 
-type Repeats = dict[Lineage, Sequence[Any]]
-"""The results of the lineages that have been repeated for one machine."""
+type Repeats = dict[object, Sequence[Any]]
+"""The results of the lineages and the calls that have been repeated for one machine."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -27,11 +27,12 @@ class CallPeers:
 
     Attributes:
         depth: the number of split or checked calls that are running.
-        generators: see `Peers`.
+        fraction, generators: see `Peers`.
     """
 
     def __init__(self, step_sampler: StepSampler, other_parts: OtherParts, is_trial: bool) -> None:
         self.depth = 0
+        self.fraction = 1.0
         self.generators: Sequence[int] = ()
         self._device = host.CPU
         self._step_sampler = step_sampler
@@ -46,9 +47,9 @@ class CallPeers:
     def may_wait(self) -> bool:
         return current_thread() is main_thread() and not in_backward()
 
-    def call_begins(self, device: torch.device) -> None:
+    def call_begins(self, device: torch.device, seed: int) -> None:
         self._device = device
-        self.generators = checksums_on(device)
+        self.generators = (seed, *checksums_on(device))
 
     def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
         collect = self._other_parts.post(note) if self.may_wait else dict
@@ -59,7 +60,9 @@ class CallPeers:
         # All machines get the first one's random numbers, so that they draw the same batches.
         # A machine that computes on its CPU has no checksum of a GPU's generator.
         columns = zip_longest(self.generators, *others.values())
-        if all(len({*column} - {None}) < 2 for column in columns):
+        differ = [len({*column} - {None}) > 1 for column in columns]
+        # Machines with different seeds are at different calls, where their states should differ.
+        if not any(differ) or differ[0]:
             return
         first = min(self._step_sampler.machine, *others)
         is_first = first == self._step_sampler.machine

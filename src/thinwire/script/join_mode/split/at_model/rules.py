@@ -16,11 +16,16 @@ from torch import Tensor
 
 from thinwire.base.private_apis.deferred import Operator, tensors_among
 
-Arguments = dict[str, Any]
+Operands = dict[str, Any]
+"""The arguments of an operator, by their names."""
 NONE, MEAN, SUM = range(3)
 """torch's numbers for the `reduction` of a loss function."""
 
-POINTWISE = {"_to_copy", "clone", "masked_fill"}
+POINTWISE = {
+    "_to_copy", "clone", "elu_backward", "hardshrink_backward", "hardsigmoid_backward", "hardswish",
+    "hardswish_backward", "hardtanh_backward", "leaky_relu_backward", "masked_fill",
+    "mish_backward", "softplus_backward", "softshrink_backward",
+}  # fmt: skip
 """These lack torch's tag."""
 ALONG_DIMENSIONS = {
     "_log_softmax", "_log_softmax_backward_data", "_softmax", "_softmax_backward_data", "all",
@@ -65,12 +70,12 @@ class Rule(NamedTuple):
     """
 
     compute: Callable[..., Any]
-    arguments: Arguments
+    arguments: Operands
     finish: Callable[[Tensor], Tensor] | None = None
     further: tuple[Tensor, ...] = ()
 
 
-def rule_for(operator: Operator, arguments: Arguments, samples: int) -> Rule | None:
+def rule_for(operator: Operator, arguments: Operands, samples: int) -> Rule | None:
     """Returns an operator's rule, if it has one. It holds if all split operands become `Rows`."""
     name = operator.name
     values = operator.defaults | arguments
@@ -107,7 +112,7 @@ def _cut(key: str, value: Any) -> Any:
     return Sizes(value) if key in ("input_size", "input_sizes") else value
 
 
-def _broadcast(arguments: Arguments) -> Arguments:
+def _broadcast(arguments: Operands) -> Operands:
     """Marks the tensors that have the first dimension of the result, by broadcasting's rules."""
     tensors = [*tensors_among(arguments)]
     rank = max(tensor.dim() for tensor in tensors)
@@ -115,7 +120,7 @@ def _broadcast(arguments: Arguments) -> Arguments:
     return {key: Rows(each) if id(each) in with_rows else each for key, each in arguments.items()}
 
 
-def _keeps_rows_apart(name: str, values: Arguments) -> bool:
+def _keeps_rows_apart(name: str, values: Operands) -> bool:
     ranks = [tensor.dim() for tensor in tensors_among(values)]
     if not all(ranks):
         return False
@@ -131,7 +136,7 @@ def _keeps_rows_apart(name: str, values: Arguments) -> bool:
     return name in ALONG_DIMENSIONS and bool(dims) and all(dim % rank for dim in dims)
 
 
-def _reshape(operator: Operator, arguments: Arguments, samples: int) -> Rule | None:
+def _reshape(operator: Operator, arguments: Operands, samples: int) -> Rule | None:
     tensor = arguments["self"]
     meta = torch.empty_strided(tensor.shape, tensor.stride(), device="meta")
     shape = operator.call(meta, arguments["size"]).shape
@@ -143,7 +148,7 @@ def _reshape(operator: Operator, arguments: Arguments, samples: int) -> Rule | N
 # Sums over all rows.
 
 
-def _reduces_all(values: Arguments) -> bool:
+def _reduces_all(values: Operands) -> bool:
     return not (values.get("dim") or values.get("keepdim") or values.get("dtype"))
 
 
@@ -160,7 +165,7 @@ def _finish(divisor: float | Tensor | None, dtype: torch.dtype, sums: Tensor) ->
     return total.to(dtype) if dtype.is_floating_point else total
 
 
-def _total(values: Arguments, samples: int, is_mean: bool) -> Rule | None:
+def _total(values: Operands, samples: int, is_mean: bool) -> Rule | None:
     tensor = values["self"]
     if is_mean and not tensor.is_floating_point():
         return None
@@ -169,7 +174,7 @@ def _total(values: Arguments, samples: int, is_mean: bool) -> Rule | None:
     return Rule(compute, {"self": Rows(tensor)}, finish)
 
 
-def _loss(operator: Operator, values: Arguments, samples: int) -> Rule | None:
+def _loss(operator: Operator, values: Operands, samples: int) -> Rule | None:
     """Handles a loss that compares each element with a target, and its backward pass."""
     tensor = values["self"]
     if tensor.shape != values["target"].shape or tensor.dtype != values["target"].dtype:
@@ -185,7 +190,7 @@ def _loss(operator: Operator, values: Arguments, samples: int) -> Rule | None:
     return Rule(compute, _broadcast(values | {"reduction": NONE}), finish)
 
 
-def _class_loss(operator: Operator, values: Arguments, samples: int) -> Rule | None:
+def _class_loss(operator: Operator, values: Operands, samples: int) -> Rule | None:
     """Handles the end of a cross-entropy. Each machine has all labels, and so their weight."""
     scores = values["self"]
     labels = values["target"]

@@ -40,6 +40,8 @@ MIN_SHARE_OF_MODEL = 0.25
 """If a model cannot be split, its submodules with this share of its parameters are tried."""
 MAX_CALLS = 1024
 """The number of calls that are kept, since a script may train without an exchange for long."""
+MAX_KEPT_BYTES = 256 << 20
+"""The memory for a step's earlier passes. Beyond it, a machine's death costs its rows of them."""
 HEAP_GROWTH = 32 << 20
 LOSS_TOLERANCE = 0.02
 MAX_OTHER_LOSSES = 3
@@ -47,6 +49,10 @@ MAX_OTHER_LOSSES = 3
 OTHER_LOSSES = (
     "the machines compute different losses from the same outputs. The script must keep something "
     "from earlier steps, which a machine that has joined late lacks. Start all machines together"
+)
+READS_GRADIENT = (
+    "it computes with a gradient of its weights from torch.autograd.grad, of which each machine "
+    "would have only a part"
 )
 
 
@@ -58,13 +64,11 @@ class _Calls:
         plan: the plan that divides all of them.
         is_whole: whether every call stays whole, as in a first step.
         split: the calls that were split.
-        identity: stands for these calls, without keeping them alive.
     """
 
     plan: Plan
     is_whole: bool
     split: list[SplitCall] = field(default_factory=list)
-    identity: object = field(default_factory=object)
 
 
 class ModelSplit(Split):
@@ -212,15 +216,19 @@ class ModelSplit(Split):
             return None
         rows = {m: tuple(cut.taken(plan.shares, m, arguments.rows)) for m in active}
         own_rows = rows.get(machine) or tuple(range(cut.least))
-        fraction = _fraction_of(machine, plan, cut)
+        self._set_part(_fraction_of(machine, plan, cut), cut, plan)
         name = f"{torch.initial_seed()} {self._count_steps()} {len(calls.split)}"
         seed = zlib.crc32(name.encode())
-        shares = Shares(machine, rows, arguments.rows, own_rows, fraction, seed, calls.identity)
+        shares = Shares(machine, rows, arguments.rows, own_rows, seed, self._notes.steps)
         # The gradient for any other input would be only that of this machine's rows.
         if any(t.requires_grad and not origin_of(t, shares) for t in arguments.tensors):
             return None
-        self._part = StepPart(fraction, round(fraction * cut.items), plan)
         return shares
+
+    def _set_part(self, fraction: float, cut: Cut, plan: Plan) -> None:
+        self._part = StepPart(fraction, round(fraction * cut.items), plan)
+        # Whole steps count equally.
+        self._peers.fraction = fraction if fraction < 1 else 1 / max(1, len(plan.active_machines))
 
     def _begin_step(self, cut: Cut) -> _Calls:
         sampler = self._step_sampler
@@ -229,14 +237,23 @@ class ModelSplit(Split):
             self._whole_steps.end()
         if self._part is not None and self._part.plan != plan:
             self._irregular.clear()
-        self._part = StepPart(1.0, cut.items, plan)
+        self._set_part(1.0, cut, plan)
         return _Calls(plan, self._whole_steps.takes_whole_step())
 
     # A backward pass.
 
     def pass_begins(self) -> None:
         """Sends the values that the other machines will need after this pass."""
+        calls = self._calls.split if self._calls else []
+        if sum(call.kept_bytes for call in calls) > MAX_KEPT_BYTES:
+            for call in calls:
+                call.forget_gradients()
         self._notes.pass_begins()
+
+    def gradient_is_read(self) -> None:
+        """Runs when the script gets a gradient of its weights, which no exchange has completed."""
+        if self._is_chosen and not (self._peers.depth or in_backward()):
+            self._checks.refuse_all(READS_GRADIENT)
 
     def pass_ends(self) -> None:
         """Receives theirs."""
@@ -271,6 +288,8 @@ class ModelSplit(Split):
         return True
 
     def why_unequal(self, losses: Sequence[float]) -> str:
+        if self.refusal == READS_GRADIENT:
+            return self.refusal
         if not self._have_same_inputs:
             return ""
         differ = bool(losses) and max(losses) - min(losses) > LOSS_TOLERANCE * max(map(abs, losses))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -73,6 +73,19 @@ def unchanged(module: nn.Module, written: Collection[str] | None = None) -> Iter
             changes.update({f"{prefix}{name}": value for name, value in new.items()})
             table.clear()
             table.update(saved)
+
+
+@contextmanager
+def switched_off(flag: str, layers: Iterable[nn.Module]) -> Iterator[None]:
+    """Sets an attribute to False for a block, in those layers in which it is True."""
+    switched = [layer for layer in layers if getattr(layer, flag, False)]
+    for layer in switched:
+        setattr(layer, flag, False)
+    try:
+        yield
+    finally:
+        for layer in switched:
+            setattr(layer, flag, True)
 
 
 def generators_of(device: torch.device) -> list[torch.Generator]:

@@ -24,11 +24,13 @@ class RowTrace:
     Attributes:
         dtypes: the types in which the pass has computed, after any cast by autocast.
         reads_values: whether a shape may depend on the rows' values, and not only on their shapes.
+        keeps_rows: whether a derived tensor has outlived the pass's outputs.
     """
 
     def __init__(self) -> None:
         self.dtypes: set[torch.dtype] = set()
         self.reads_values = False
+        self.keeps_rows = False
         self._derived: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
     def add_rows(self, tensor: Tensor) -> Tensor:
@@ -53,11 +55,11 @@ class RowTrace:
         """Records that Python gets a tensor's values."""
         self.reads_values |= tensor in self._derived
 
-    def has_kept_rows(self) -> bool:
-        """Returns whether a derived tensor still exists. Drop the pass's outputs first."""
+    def look_for_kept_rows(self) -> None:
+        """Sets `keeps_rows`. Drop the pass's outputs first."""
         if len(self._derived):
             gc.collect()  # The pass may have left a reference cycle.
-        return bool(len(self._derived))
+        self.keeps_rows = bool(len(self._derived))
 
 
 class _MemoryReads(TorchFunctionMode):
