@@ -4,9 +4,10 @@ import os
 import shutil
 import zlib
 
+from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Status
 from thinwire.script.join_mode.watch import lineage
-from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
+from thinwire.script.join_mode.watch.generators import IsolatedRNGState
 
 
 def test_the_bytes_of_a_seeded_state_are_the_same_with_any_python_and_numpy() -> None:

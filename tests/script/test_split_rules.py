@@ -78,8 +78,7 @@ def test_a_machine_keeps_its_rows_from_step_to_step() -> None:
     [
         (Recipe(1, 8), "micro-batch"),
         (Recipe(4, 2, has_batch_norm=True), "micro-batch"),
-        (Recipe(1, 4, prefers_batch=True), "micro-batch"),
-        (Recipe(4, 4, prefers_batch=True), "sample"),
+        (Recipe(1, 4), "micro-batch"),
         (Recipe(16, has_batch_norm=True), "sample"),
         (Recipe(15, has_batch_norm=True), "batch"),
         (Recipe(16, 2, has_groups=True), "batch"),
@@ -103,7 +102,7 @@ def test_shares_come_to_whole_items_in_every_step() -> None:
     [
         ("if n % 10 == 0: print(loss)", Loop(4)),
         ("if accelerator.sync_gradients: done += 1", Loop(4)),
-        ("total += loss / args.gradient_accumulation_steps", Loop(4, prefers_batch=True)),
+        ("total += loss / args.gradient_accumulation_steps", Loop(4)),
         ("if n % args.gradient_accumulation_steps == 0: done += 1", COUNTS),
         ("if n % 100 == 0: evaluate()", COUNTS),
         ("latents = cache[n]", COUNTS),

@@ -7,6 +7,7 @@
     arguments.py    checks of arguments
     schedules.py    when rounds are due
     rng.py          keys for counter-based random numbers
+    global_rngs.py  the script's global generators, behind one interface
     flat.py         a model's parameters as one vector
     system.py       the clock and the threads, which the simulator replaces
     store.py        stores of named objects: folders, and object stores

@@ -173,7 +173,7 @@ class SiteJoin:
         return SiteAction(what, source, what != -lowest, counts)
 
     def _from(self, source: int, value: Any) -> Any:
-        return broadcast_value(value, source, self.group, self._device)
+        return broadcast_value(value, self._device, source, self.group, with_classes=True)
 
     def _send_rates(self, rounds: HookedRounds, source: int) -> Any:
         rates = (group.get("lr") for group in rounds.inner.param_groups)

@@ -1,22 +1,23 @@
-"""Collectives of plain values. torch's own for objects would unpickle what other ranks send."""
+"""Collectives of tensors and plain values. torch's own for objects would unpickle them."""
 
 from __future__ import annotations
 
 import io
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire.base import host, tensor_file
-from thinwire.base.private_apis.torch import device_for_objects
+from thinwire.base import host, piecewise, tensor_file
+from thinwire.base.private_apis.torch import copy_each, device_for_objects
 
 
 def _encoded(value: Any, device: torch.device) -> Tensor:
     file = io.BytesIO()
     tensor_file.save(value, file)
-    return torch.frombuffer(bytearray(file.getbuffer()), dtype=torch.uint8).to(device)
+    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8).to(device)
 
 
 def _decoded(data: Tensor, with_classes: bool = False) -> Any:
@@ -38,12 +39,42 @@ def all_gather_values(own: Any, group: Any = None) -> list[Any]:
     return [_decoded(each[:length]) for each, length in zip(found, lengths, strict=True)]
 
 
-def broadcast_value(value: Any, source: int, group: Any, device: torch.device) -> Any:
+def broadcast_value(
+    value: Any, device: torch.device, source: int = 0, group: Any = None, with_classes: bool = False
+) -> Any:
     """Returns the value of the global rank `source`; tensors arrive on the host."""
     sends = dist.get_rank() == source
-    data = _encoded(value if sends else None, device)
+    data = _encoded(value if sends else None, host.CPU)
     size = host.ints([len(data)]).to(device)
     dist.broadcast(size, source, group)
     data = data if sends else data.new_empty(int(size))
-    dist.broadcast(data, source, group)
-    return value if sends else _decoded(data, with_classes=True)
+    broadcast_tensors([data], device, source, group)
+    return value if sends else _decoded(data, with_classes)
+
+
+def broadcast_tensors(
+    tensors: Iterable[Tensor], device: torch.device, source: int = 0, group: Any = None
+) -> None:
+    """Broadcasts tensors in place, in chunks of a few megabytes on `device`."""
+    for pieces in _chunks(tensors):
+        flat = torch.cat([piece.reshape(-1).to(device) for piece in pieces])
+        dist.broadcast(flat, source, group)
+        if dist.get_rank() != source:
+            parts = torch.split(flat, [piece.numel() for piece in pieces])
+            copy_each(pieces, [a.view(b.shape) for a, b in zip(parts, pieces, strict=True)])
+
+
+def _chunks(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+    """Groups pieces of the tensors into lists of one dtype, each to be sent in one broadcast."""
+    chunk: list[Tensor] = []
+    entries = 0
+    # Write through `data`, since autograd may have saved a tensor for a later backward pass.
+    for piece in (piece for tensor in tensors for piece in piecewise.pieces(tensor.data)):
+        if chunk and (entries + piece.numel() > piecewise.ENTRIES or piece.dtype != chunk[0].dtype):
+            yield chunk
+            chunk = []
+            entries = 0
+        chunk.append(piece)
+        entries += piece.numel()
+    if chunk:
+        yield chunk

@@ -160,12 +160,6 @@ PATCHES = {
             "script.join_mode.synchronous.schedules:restore_if_beyond",
         ),
         Patch(
-            "the class of one tensor in Accelerate's first micro-batches, until it is read",
-            "see whether the loop trains on them",
-            "script.libraries.windows.first_window:watch_batch "
-            "script.libraries.windows.first_window:__torch_function__",
-        ),
-        Patch(
             "the trainer's `_run_epoch` and `_maybe_log_save_evaluate`; Lightning's validation, "
             "`on_advance_end` and counters; the best score, and the numbers in callbacks",
             "take a late machine to the run's step",

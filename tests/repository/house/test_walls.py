@@ -28,7 +28,7 @@ from tests.repository.house.house_source import (
 
 LIVE = (
     "base.command", "base.machine_name", "base.network", "base.platforms.keeper",
-    "base.platforms.linux",
+    "base.platforms.linux", "base.global_rngs",
     "base.platforms.posix", "base.platforms.posix_tree", "base.platforms.windows",
     "base.platforms.windows_tree", "base.system", "coordination.machine.backup",
     "coordination.machine.inputs", "script.ddp_mode.arrivals", "script.ddp_mode.inputs",
@@ -41,7 +41,6 @@ LIVE = (
     "script.ending", "script.in_step", "script.join_mode.optimizers.ddp",
     "script.join_mode.process.first_plan", "script.join_mode.process.machine",
     "script.join_mode.process.probe", "script.join_mode.progress.reporter",
-    "script.join_mode.split.at_model.state",
     "script.join_mode.watch.generators", "script.join_mode.watch.lineage", "script.site_steps",
     "script.startup.sitecustomize", "script.startup.thinwire_startup", "snapshots.draws",
     "sync.connect.loops", "sync.connect.replica", "sync.connect.rng", "sync.connect.run",

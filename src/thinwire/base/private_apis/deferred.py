@@ -57,11 +57,15 @@ def _describe_operator(overload: Any) -> Operator:
     )
 
 
+def values_among(arguments: dict[str, Any]) -> list[Any]:
+    """Returns an operator's arguments, and the items of those that are lists."""
+    values = [*arguments.values()]
+    return values + [item for value in values if type(value) is list for item in value]
+
+
 def tensors_among(arguments: dict[str, Any]) -> list[Tensor]:
     """Returns the tensors among an operator's arguments."""
-    values = [*arguments.values()]
-    values += [item for value in values if type(value) is list for item in value]
-    return [value for value in values if isinstance(value, Tensor)]
+    return [value for value in values_among(arguments) if isinstance(value, Tensor)]
 
 
 class Values(Protocol):

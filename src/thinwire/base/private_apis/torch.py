@@ -837,11 +837,6 @@ def dtype_of_output(node: Any, number: int) -> torch.dtype | None:
         return None
 
 
-def has_called_compile() -> bool:
-    """Returns whether the program has called `torch.compile`, though it may not have compiled."""
-    return bool(getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", None))
-
-
 def has_compiled() -> bool:
     """Returns whether `torch.compile` has loaded its default backend in this process."""
     return "torch._inductor.compile_fx" in sys.modules

@@ -11,7 +11,7 @@ import random
 import warnings
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from enum import Enum
 from itertools import accumulate
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
+from thinwire.base.global_rngs import HOST_RNGS, device_rngs, seeded
 from thinwire.base.private_apis.torch import (
     allow_hooks,
     eagerly,
@@ -150,38 +151,10 @@ def _flags(state: Any) -> dict[str, Any]:
 
 
 @contextmanager
-def _seeded_mps() -> Iterator[None]:
-    state = torch.mps.get_rng_state()
-    torch.mps.manual_seed(0)
-    try:
-        yield
-    finally:
-        torch.mps.set_rng_state(state)
-
-
-@contextmanager
 def isolated(device: torch.device) -> Iterator[None]:
     """Lets a miniature step without collectives, warnings or changes to the global RNG state."""
-    states = random.getstate(), np.random.get_state()
-    devices = [device] if device.type == "cuda" else []
-    with (
-        torch.random.fork_rng(devices),
-        _seeded_mps() if device.type == "mps" else nullcontext(),
-        warnings.catch_warnings(),
-        without_collectives(),
-        eagerly(),
-    ):
+    # All ranks must get the same result, even for an optimizer that uses random numbers.
+    rngs = [*HOST_RNGS, *device_rngs(device)]
+    with seeded(rngs, 0), warnings.catch_warnings(), without_collectives(), eagerly():
         warnings.simplefilter("ignore")
-        # All ranks must get the same result, even for an optimizer that uses random numbers.
-        for each in (
-            torch.default_generator,
-            *(torch.cuda.default_generators[d.index] for d in devices),
-        ):
-            each.manual_seed(0)
-        random.seed(0)
-        np.random.seed(0)
-        try:
-            yield
-        finally:
-            random.setstate(states[0])
-            np.random.set_state(states[1])
+        yield

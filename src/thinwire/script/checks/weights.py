@@ -75,17 +75,8 @@ def sample_elements(tensor: Tensor) -> Tensor:
 
 
 def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
-    """Returns the samples in float32 on the host, with one synchronization per device."""
-    moved = [sample.float() for sample in samples]
-    for device in {sample.device for sample in moved} - {host.CPU}:
-        numbers = [n for n, sample in enumerate(moved) if sample.device == device]
-        on_device = [moved[n] for n in numbers]
-        pieces = torch.split(
-            host.to_cpu(torch.cat(on_device)), [len(sample) for sample in on_device]
-        )
-        for number, piece in zip(numbers, pieces, strict=True):
-            moved[number] = piece
-    return moved
+    """Returns the samples in float32 on the host. One device is synchronized only once."""
+    return host.together_to_cpu(*(sample.float() for sample in samples))
 
 
 def sample_checksums(samples: Iterable[Tensor]) -> frozenset[int]:

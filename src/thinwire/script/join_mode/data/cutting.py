@@ -50,8 +50,7 @@ class SweepCut:
         """Finds out whether the sweep is split if it trains, and how; unless that is known."""
         division = self._data.division
         role = self._role
-        is_divided = division.sharding_enabled and not role.stays_unsharded
-        if self.cut is None and is_divided:
+        if self.cut is None and division.divides(role):
             with one_search():
                 if division.is_split(role):
                     self._choose()
@@ -84,20 +83,13 @@ class SweepCut:
         has_trained = role.sweep_trained.get(self._guess.stack, False)
         return not activity.is_evaluating and (has_trained or not role.is_stream)
 
-    def choose_anew(self, loading: int) -> None:
-        """Chooses the cut again, if there is one. `loading` whole batches are on their way."""
-        if self.cut is None:
-            return
+    def choose_anew(self) -> None:
+        """Chooses the cut again before the first batch, once the batches' size is known."""
         cut = self._choose()
         if cut.unit != "batch":
             self._data.step_sampler.use_cut(cut)
         elif self._data.activity.counts.steps:
             self._choice.steps_stay_whole(cut.reason)
-        if self.cutter is not None and self._guess.fetches:
-            self.cutter.begin_amid_sweep(loading)
-            self.cutter.confirm()
-        if self._guess.is_confirmed:
-            self._choice.announce(self._role, cut)
 
     def confirm(self) -> None:
         """Commits to the cut, once the sweep is seen to train."""

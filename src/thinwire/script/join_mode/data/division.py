@@ -204,6 +204,10 @@ class DataDivision:
 
     # Split loaders.
 
+    def divides(self, role: LoaderRole) -> bool:
+        """Returns whether all machines read a loader's batches alike, to split or shard them."""
+        return self.sharding_enabled and not role.stays_unsharded
+
     def is_split(self, role: LoaderRole) -> bool:
         """Returns whether a training loader is split, and not sharded; may wait for others."""
         if not self.wants_split:

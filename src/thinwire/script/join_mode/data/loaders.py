@@ -135,11 +135,6 @@ class MachineData:
             self.division.forget_loader()
         self.division.shapes()  # The first call meets the other machines.
 
-    def cut_anew(self) -> None:
-        """Chooses the cut of each open sweep again, after its loop has proved to need another."""
-        for sweep in self.sweeps.open_sweeps():
-            sweep.cut_anew()
-
     # Epochs.
 
     @property

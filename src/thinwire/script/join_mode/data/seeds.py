@@ -32,17 +32,12 @@ class SweepSeeds:
         self._resumed_from = resumed_from
         self._has_agreed = False
 
-    @property
-    def _is_common(self) -> bool:
-        """Whether all machines must read the same batches, to split or to shard them."""
-        return self._data.division.sharding_enabled and not self._role.stays_unsharded
-
     @cached_property
     def of_source(self) -> Seeds:
         """The seeds of the sampler or the stream."""
         role = self._role
         seeds = self._data.activity.new_seeds(role.size, self._epoch)
-        if not self._is_common:
+        if not self._data.division.divides(self._role):
             return [derive_seed(seed, self._data.machine) for seed in seeds]
         resumed = self._resumed_from
         if resumed is None:
@@ -64,9 +59,9 @@ class SweepSeeds:
     def agree_on_generator(self, generator: object) -> None:
         """Adopts the run's state of a sampler's own generator, if it has one of torch."""
         script_rng = self._data.activity.script_rng
-        is_shared = isinstance(generator, torch.Generator) and generator.device.type == "cpu"
-        if script_rng is not None and is_shared and current_thread() is main_thread():
-            assert isinstance(generator, torch.Generator)
+        if script_rng is None or current_thread() is not main_thread():
+            return
+        if isinstance(generator, torch.Generator) and generator.device.type == "cpu":
             script_rng.agree_on_generator(generator, derive_seed(self.of_source[0], "generator"))
 
     def of_workers(self, base_seed: int, has_own_generator: bool) -> int:
@@ -76,7 +71,7 @@ class SweepSeeds:
             base_seed: the base seed that torch has chosen.
             has_own_generator: whether it comes from the loader's `generator`, not the global RNG.
         """
-        if self._role.is_stream and self._is_common:
+        if self._role.is_stream and self._data.division.divides(self._role):
             return base_seed if has_own_generator or self._has_agreed else self.of_source[0]
         if self._data.choice.splits_at_model:  # All machines augment the whole batch.
             return base_seed

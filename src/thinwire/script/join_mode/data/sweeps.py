@@ -150,7 +150,7 @@ class LoaderSweep(Iterator[Any]):
     @property
     def is_sharded(self) -> bool:
         """Whether this sweep is sharded or split if it trains."""
-        return self._data.division.sharding_enabled and not self.role.stays_unsharded
+        return self._data.division.divides(self.role)
 
     def is_training_sweep(self) -> bool | None:
         """Returns whether this sweep trains; None if it has ended, or if that is not known yet."""
@@ -212,7 +212,7 @@ class LoaderSweep(Iterator[Any]):
         if is_split and role.has_lists and not (role.batch_size or role.seen_batch_size):
             first_batches = reader.start_state.get("head", ())
             role.set_seen_batch_size(max(map(length_hint, first_batches), default=0))
-            self.cut_anew()
+            self._split.choose_anew()
         is_guess = is_expected and not is_certain and not is_split
         if is_guess and role.shuffles and _is_ascending(reader.start_state["head"]):
             # An unknown sampler was assumed to shuffle, but does not. Predictions need its order.
@@ -231,11 +231,6 @@ class LoaderSweep(Iterator[Any]):
         if self._reader.may_draw_later:
             sweeps.take_rng(self)
         return self._data.activity.rng_of_source(self._seeds.of_source)
-
-    def cut_anew(self) -> None:
-        """Chooses the cut again, after more has become known about the script."""
-        issued = self._stream_requests if self.role.is_stream else self._issued - self._skips
-        self._split.choose_anew(loading=issued - self._guess.fetches)
 
     def _shard_or_rotate(self, confirm: bool) -> None:
         """Confirms the sharding if asked. An unsharded sweep gets a per-machine order instead."""

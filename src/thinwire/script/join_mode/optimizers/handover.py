@@ -32,11 +32,11 @@ from thinwire.script.join_mode.optimizers.learned import (
     state_of,
     write_learned,
 )
-from thinwire.script.join_mode.process.broadcast import broadcast_value
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import open_driver, own_training
 from thinwire.trainers.rollouts import tensors_in
 from thinwire.trainers.site_join import OPEN_BLOCKS
+from thinwire.trainers.values import broadcast_value
 
 FOLDER = "handovers"
 MAX_SECONDS = 5.0

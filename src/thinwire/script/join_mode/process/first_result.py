@@ -17,11 +17,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.base.heap import reachable_from_stack
 from thinwire.base.private_apis.torch import dtype_of_output, is_capturing
 from thinwire.local_steps.worker.held import training_in
 from thinwire.script.join_mode.split.graph import Output, outputs_before
-from thinwire.script.join_mode.watch.generators import HOST_RNGS
 from thinwire.sync.reducer.checksums import are_finite, is_dense
 from thinwire.sync.state.drift import sample_of
 

@@ -187,7 +187,7 @@ class TrainingRecipe(NamedTuple):
         if difference.startswith("with the same weights"):
             return OTHER_BEHAVIOR
         if difference.startswith(SHAPE):
-            return f"{advice}. Machines that must differ in this need --machines N on the first"
+            return f"{advice}. Machines that must differ in this need --machines N --batch keep"
         if "training data" in difference or "of the data" in difference:
             advice = f"{advice}. {SEED_HINT}"
         system = self._other_system(other)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import cache
 
+from thinwire.base.global_rngs import States
 from thinwire.coordination.machine.channel import FIRST_STEP, RUNNING, Channel
 from thinwire.coordination.membership.peers import Peers
 from thinwire.coordination.membership.standby import stand_by
@@ -17,7 +18,7 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
-from thinwire.script.join_mode.watch.generators import States, states_as_text, states_in
+from thinwire.script.join_mode.watch.generators import states_as_text, states_in
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 
 TIMEOUT = 10.0

@@ -71,12 +71,6 @@ class BatchCutter:
         self._arrived: deque[StepPart] = deque()
         self._latest_part: StepPart | None = None
 
-    def begin_amid_sweep(self, loading: int) -> None:
-        """Accounts for `loading` whole batches in flight, and for the batches read ahead."""
-        whole = StepPart(weight=self._cut.items)
-        self._loading.extend([whole] * loading)
-        self._arrived.extend([whole] * self._read_ahead)
-
     def begin_cutting(self) -> None:
         """Cuts all further batches, although the sweep has not been seen to train."""
         self._is_cutting = True

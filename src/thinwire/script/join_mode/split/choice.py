@@ -198,7 +198,6 @@ class SplitChoice:
             window=loop.window,
             has_groups=_has_groups(role),
             multiple=multiple,
-            prefers_batch=loop.prefers_batch,
         )
         cut = choose_cut(recipe, machines)
         if cut.unit != "sample":

@@ -26,7 +26,6 @@ class Recipe(NamedTuple):
         has_groups: whether the script generates groups of answers and reuses them in later batches.
         has_batch_norm: whether the model has BatchNorm.
         multiple: the number that the size of a batch must be a multiple of.
-        prefers_batch: whether the loop logs a loss that it divides by the window's length.
         has_lists: whether a batch sampler yields the indices of each batch.
         why_no_window: why the accumulated micro-batches cannot be divided among the machines.
     """
@@ -36,7 +35,6 @@ class Recipe(NamedTuple):
     has_groups: bool = False
     has_batch_norm: bool = False
     multiple: int = 1
-    prefers_batch: bool = False
     has_lists: bool = False
     why_no_window: str = ""
 
@@ -53,10 +51,9 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
     """
     if recipe.has_groups:
         return Cut("batch", reason="the trainer generates groups of answers for several batches")
-    batch_cut = _cut_of_batch(recipe, machines)
-    if recipe.window >= machines and not (recipe.prefers_batch and batch_cut.unit == "sample"):
+    if recipe.window >= machines:
         return Cut("micro-batch", recipe.window)
-    return batch_cut
+    return _cut_of_batch(recipe, machines)
 
 
 def for_one_machine(reason: str) -> Cut:

@@ -51,11 +51,6 @@ def outputs_before(
             queue.extend(new)
 
 
-def sizes_of_weights(node: Any) -> list[int]:
-    """Returns the number of elements in each trained tensor that an operation takes."""
-    return [weight.numel() for weight in weights_of(node)]
-
-
 def weights_of(node: Any) -> list[Any]:
     """Returns the trained tensors that an operation takes."""
     weights = []
@@ -76,14 +71,14 @@ def weights_of(node: Any) -> list[Any]:
 def is_layer(node: Any) -> bool:
     """Returns whether an operation belongs to a model, or is opaque."""
     is_known = any(name in node.name() for name in LAYERS)
-    return is_known or isinstance(node, BackwardCFunction) or bool(sizes_of_weights(node))
+    return is_known or isinstance(node, BackwardCFunction) or bool(weights_of(node))
 
 
 def is_function_of_weights(output: Output) -> bool:
     """Returns whether an output is only a transformed weight, such as a normalized weight."""
     if "mm" in output.node.name().lower():
         return False  # With as many samples as features, a product has its weight's size.
-    return prod(output.shape) in sizes_of_weights(output.node)
+    return any(weight.numel() == prod(output.shape) for weight in weights_of(output.node))
 
 
 def depends_on_samples(node: Any) -> bool:

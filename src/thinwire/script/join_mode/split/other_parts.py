@@ -93,13 +93,12 @@ class OtherParts:
         self, topic: str, values: Mapping[K, float], weight: float, fraction: float
     ) -> dict[K, float]:
         """Returns the weighted mean of each value over the parts; {} if `rows` gives none."""
-        keys = sorted(values)
+        keys: list[K] = sorted(values)
         rows = self.rows(f"{topic} {keys}", [weight, *(values[key] for key in keys)], fraction)
         if not rows:
             return {}
-        weights, *columns = zip(*rows, strict=True)
-        pairs = zip(keys, columns, strict=True)
-        return {key: weighted_mean(column, weights) for key, column in pairs}
+        weights = [row[0] for row in rows]
+        return {k: weighted_mean([row[n] for row in rows], weights) for n, k in enumerate(keys, 1)}
 
 
 def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:

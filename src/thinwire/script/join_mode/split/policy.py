@@ -80,12 +80,11 @@ class Loop(NamedTuple):
     """A training loop, as its library reports it.
 
     Args:
-        window, prefers_batch, why_no_window: see `Recipe` in cuts.py.
+        window, why_no_window: see `Recipe` in cuts.py.
         hides_micro_batches: whether only a trainer's own code gets them.
     """
 
     window: int = 1
-    prefers_batch: bool = False
     why_no_window: str = ""
     hides_micro_batches: bool = False
 

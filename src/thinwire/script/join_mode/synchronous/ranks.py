@@ -22,11 +22,11 @@ from thinwire.coordination.plans.step_sampler import StepSampler
 from thinwire.script.ending import all_agree
 from thinwire.script.join_mode.optimizers.ddp import store_key
 from thinwire.script.join_mode.optimizers.plain_steps import RANKS_TIMEOUT
-from thinwire.script.join_mode.process.broadcast import broadcast_tensors, broadcast_value
 from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.script.join_mode.process.store import of_first_rank
 from thinwire.script.join_mode.synchronous.replica import ScriptReplica
 from thinwire.sync.stepper.stepper import Stepper
+from thinwire.trainers.values import broadcast_tensors, broadcast_value
 
 
 class _Broadcast(NamedTuple):

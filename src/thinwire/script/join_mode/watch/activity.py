@@ -17,10 +17,10 @@ from weakref import WeakSet, ref
 import torch
 from torch import nn
 
+from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.base.private_apis.torch import in_backward, is_capturing
 from thinwire.script.join_mode.watch.fit import Fit
 from thinwire.script.join_mode.watch.generators import (
-    HOST_RNGS,
     IsolatedRNGState,
     RNGSwitcher,
     Seeds,

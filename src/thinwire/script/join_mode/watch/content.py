@@ -22,8 +22,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Subset
 
 from thinwire.base import host
+from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.base.log import detail
-from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
+from thinwire.script.join_mode.watch.generators import IsolatedRNGState
 
 PROBED_SAMPLES = 8
 PROBED_FIELDS = 4

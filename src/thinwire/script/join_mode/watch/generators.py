@@ -19,101 +19,25 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from thinwire.base.global_rngs import (
+    HOST_RNGS,
+    TORCH_CPU_RNG,
+    GlobalRNG,
+    States,
+    cuda_rngs,
+    gpu_generators,
+    gpu_rngs,
+    host_states,
+    preserved,
+    set_host_states,
+    state_as_bytes,
+)
 from thinwire.script.join_mode.watch.lineage import name_of_process
 
 Seeds = list[int]
 """One seed for each of `HOST_RNGS`. The seed of the GPUs is derived from the first."""
-States = list[Any]
-"""The state of each of `HOST_RNGS`."""
 
 MAX_STATES_BYTES = 1 << 20
-MT19937_INIT_MULTIPLIER = 1812433253
-"""The constant with which the Mersenne Twister expands an integer seed into its state."""
-
-
-class GlobalRNG(NamedTuple):
-    """A uniform interface to one global random number generator.
-
-    `seed_marker` returns a value that changes when the generator is seeded, or None if the state
-    no longer shows its seed.
-    """
-
-    name: str
-    get_state: Callable[[], Any]
-    set_state: Callable[[Any], object]
-    seed: Callable[[int], object]
-    seed_marker: Callable[[], object]
-
-    def state_bytes(self) -> bytes:
-        """Returns the state as bytes that are equal with every version of Python and NumPy."""
-        return _state_as_bytes(self.get_state())
-
-
-def _state_as_bytes(state: Any) -> bytes:
-    if isinstance(state, (torch.Tensor, np.ndarray)):
-        return (state.numpy() if isinstance(state, torch.Tensor) else state).tobytes()
-    if isinstance(state, dict):
-        return b" ".join(_state_as_bytes(state[key]) for key in sorted(state))
-    return str(state).encode()
-
-
-def _torch_rng(name: str, generator: torch.Generator) -> GlobalRNG:
-    return GlobalRNG(
-        name,
-        generator.get_state,
-        generator.set_state,
-        generator.manual_seed,
-        generator.initial_seed,
-    )
-
-
-# NumPy and Python do not store their seed. But until the first random number is generated, the
-# first two words of the Mersenne Twister's state show that it was just seeded.
-
-
-def _numpy_seed_marker() -> object:
-    state: Any = np.random.get_state(legacy=False)["state"]
-    first, second = map(int, state.get("key", (0, 0))[:2])
-    second_after_seeding = (MT19937_INIT_MULTIPLIER * (first ^ (first >> 30)) + 1) % 2**32
-    return second if second == second_after_seeding else None
-
-
-def _python_seed_marker() -> object:
-    words = random.getstate()[1]  # The state is (version, words, next Gaussian).
-    is_just_seeded = words[0] == 1 << 31  # Seeding always sets the first word to this.
-    return words[1] if is_just_seeded else None
-
-
-TORCH_CPU_RNG = _torch_rng("torch", torch.default_generator)
-HOST_RNGS = (
-    TORCH_CPU_RNG,
-    GlobalRNG(
-        "numpy",
-        lambda: np.random.get_state(legacy=False),
-        np.random.set_state,
-        np.random.seed,
-        _numpy_seed_marker,
-    ),
-    GlobalRNG("python", random.getstate, random.setstate, random.seed, _python_seed_marker),
-)
-
-
-def host_states() -> States:
-    """Returns the current state of each of `HOST_RNGS`."""
-    return [rng.get_state() for rng in HOST_RNGS]
-
-
-def set_host_states(states: States) -> None:
-    """Sets the state of each of `HOST_RNGS`."""
-    for rng, state in zip(HOST_RNGS, states, strict=True):
-        rng.set_state(state)
-
-
-def is_same_state(first: Any, second: Any) -> bool:
-    """Returns whether two states of the same RNG are equal."""
-    if isinstance(first, tuple):  # Python's RNG state is slow to convert to a string.
-        return bool(first == second)
-    return _state_as_bytes(first) == _state_as_bytes(second)
 
 
 def states_as_text(states: States) -> str:
@@ -124,35 +48,32 @@ def states_as_text(states: States) -> str:
 
 def states_in(text: str | bytes) -> States | None:
     """Deserializes RNG states; None if they are corrupt or do not fit this process's RNGs."""
-    own_states = host_states()
     try:
         unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
         torch_state, numpy_state, (version, words, gauss) = json.loads(unpacked)
         torch_state = torch.tensor(torch_state, dtype=torch.uint8, device="cpu")
-        set_host_states([torch_state, numpy_state, (version, tuple(words), gauss)])
-        return host_states()
+        with preserved(HOST_RNGS):
+            set_host_states([torch_state, numpy_state, (version, tuple(words), gauss)])
+            return host_states()
     except (ValueError, TypeError, LookupError, OverflowError, RuntimeError, zlib.error):
         return None
-    finally:
-        set_host_states(own_states)
 
 
 def checksum_of_states() -> int:
     """Returns a checksum of the generators of the host, which is cheap enough for each step."""
     numpy_state: Any = np.random.get_state(legacy=False)["state"]
-    checksum = zlib.crc32(TORCH_CPU_RNG.state_bytes(), zlib.crc32(_state_as_bytes(numpy_state)))
+    checksum = zlib.crc32(TORCH_CPU_RNG.state_bytes(), zlib.crc32(state_as_bytes(numpy_state)))
     return zlib.crc32(b"%d" % hash(random.getstate()[1]), checksum)
 
 
 def checksums_on(device: torch.device) -> list[int]:
     """Returns `checksum_of_states`, and then that of the device's own generator, if any."""
-    gpu_states = (rng.get_state() for rng in _generators_on(device))
-    return [checksum_of_states(), *(zlib.crc32(_state_as_bytes(state)) for state in gpu_states)]
+    return [checksum_of_states(), *(zlib.crc32(rng.state_bytes()) for rng in cuda_rngs(device))]
 
 
 def saved_states(device: torch.device) -> bytes:
     """Returns the states of the host's generators, and that of the device's own."""
-    gpu_states = [rng.get_state().tolist() for rng in _generators_on(device)]
+    gpu_states = [rng.get_state().tolist() for rng in cuda_rngs(device)]
     return json.dumps([states_as_text(host_states()), gpu_states]).encode()
 
 
@@ -162,30 +83,12 @@ def load_states(data: bytes | memoryview, device: torch.device) -> None:
         text, gpu_states = json.loads(bytes(data))
         if (states := states_in(text)) is not None:
             set_host_states(states)
-        for rng, state in zip(_generators_on(device), gpu_states, strict=False):
+        for rng, state in zip(cuda_rngs(device), gpu_states, strict=False):
             rng.set_state(torch.tensor(state, dtype=torch.uint8, device="cpu"))
 
 
-def _generators_on(device: torch.device) -> list[torch.Generator]:
-    return [torch.cuda.default_generators[device.index]] if device.type == "cuda" else []
-
-
-def _gpu_generators() -> tuple[torch.Generator, ...]:
-    # torch has no default generators for GPUs until the script uses one.
-    return *torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ())
-
-
 def _seeds_of_torch() -> list[int]:
-    return [rng.initial_seed() for rng in (torch.default_generator, *_gpu_generators())]
-
-
-def _gpu_rngs() -> list[GlobalRNG]:
-    rngs = [_torch_rng(f"gpu {index}", rng) for index, rng in enumerate(_gpu_generators())]
-    if torch.backends.mps.is_available():
-        functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
-        # MPS does not expose its seed, but a `torch.manual_seed` call shows in the CPU's seed.
-        rngs.append(GlobalRNG("mps", *functions, lambda: None))
-    return rngs
+    return [rng.initial_seed() for rng in (torch.default_generator, *gpu_generators())]
 
 
 def derive_seed(*parts: object) -> int:
@@ -252,7 +155,7 @@ class RNGSwitcher:
         # A script that seeds torch, as some do in each epoch, is assumed to seed the others, too.
         all_reseeded = self._was_reseeded(TORCH_CPU_RNG)
         host_rngs = HOST_RNGS if all_reseeded or not self.is_per_machine else ()
-        for rng in (*host_rngs, *_gpu_rngs()):
+        for rng in (*host_rngs, *gpu_rngs()):
             is_reseeded = all_reseeded or self._was_reseeded(rng)
             if self.is_per_machine and not is_reseeded:
                 continue
@@ -303,14 +206,14 @@ class RNGSwitcher:
         # Reading the host's states is skipped if they are unchanged, as in most training steps.
         host_changed = per_machine != self.is_per_machine or self._was_reseeded(TORCH_CPU_RNG)
         host_rngs = HOST_RNGS if host_changed else ()
-        self._seed_markers |= {rng.name: rng.seed_marker() for rng in (*host_rngs, *_gpu_rngs())}
+        self._seed_markers |= {rng.name: rng.seed_marker() for rng in (*host_rngs, *gpu_rngs())}
         self.is_per_machine = per_machine
         self._torch_seeds = _seeds_of_torch()
 
 
 def _rngs_with_seeds(seeds: Seeds) -> list[tuple[GlobalRNG, int]]:
     # The seed ignores a GPU's index, since a rank's GPU may have another index on each machine.
-    gpu_pairs = [(rng, derive_seed(seeds[0], "card")) for rng in _gpu_rngs()]
+    gpu_pairs = [(rng, derive_seed(seeds[0], "card")) for rng in gpu_rngs()]
     return [*zip(HOST_RNGS, seeds, strict=True), *gpu_pairs]
 
 

@@ -18,16 +18,12 @@ from functools import partial
 
 import torch
 
+from thinwire.base.global_rngs import HOST_RNGS, States, host_states, is_same_state, set_host_states
 from thinwire.script.join_mode.watch.generators import (
-    HOST_RNGS,
     IsolatedRNGState,
     RNGSwitcher,
     Seeds,
-    States,
     derived_state,
-    host_states,
-    is_same_state,
-    set_host_states,
 )
 
 MAX_AGREED_EPOCHS = 1024

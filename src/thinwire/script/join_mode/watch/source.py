@@ -24,11 +24,11 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.base.private_apis.torch import cloned
 from thinwire.base.upgrades import upgrade_sampler_seeds
 from thinwire.script.join_mode.watch.content import digest_of
 from thinwire.script.join_mode.watch.generators import (
-    HOST_RNGS,
     IsolatedRNGState,
     Seeds,
     states_as_text,

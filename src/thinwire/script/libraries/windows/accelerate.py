@@ -24,7 +24,6 @@ from thinwire.base.private_apis.python import loop_calls
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.split.policy import Loop
 from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
-from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.script.loops import loops_of_file
 
@@ -45,10 +44,7 @@ def loop_in(file: str, window: int) -> Loop | None:
     # A loop that counts micro-batches itself must receive all of them.
     if _acts_on_counter(loops[-1]):
         return Loop(why_no_window=COUNTS_MICRO_BATCHES)
-    # A loop may log the sum of its losses, each divided by the window's length.
-    divisions = (node for node in ast.walk(loops[-1]) if isinstance(node, ast.BinOp))
-    divisors = (node.right for node in divisions if isinstance(node.op, ast.Div))
-    return Loop(window, prefers_batch=any(not isinstance(each, ast.Constant) for each in divisors))
+    return Loop(window)
 
 
 def _acts_on_counter(loop: ast.For | ast.While) -> bool:
@@ -94,14 +90,10 @@ class LoopWindows:
         # The number of `accumulate` calls: in total, and before the current window.
         self._calls = 0
         self._calls_before = 0
-        self._check: FirstWindow | None = FirstWindow(made_after=data)
-        self._why_no_window = ""
 
     def follow(self, accelerator: Any) -> None:
         """Tracks the accelerator that the script has created most recently."""
         self._accelerator = ref(accelerator)
-        self._check = FirstWindow(made_after=self._data)
-        self._why_no_window = ""
         self._window = None
 
     def loop(self) -> Loop:
@@ -111,8 +103,6 @@ class LoopWindows:
             return Loop()
         if self._accelerator().distributed_type in ("DEEPSPEED", "MEGATRON_LM"):
             return Loop(why_no_window="the engine counts the micro-batches itself")
-        if self._why_no_window:
-            return Loop(why_no_window=self._why_no_window)
         loops = (loop_in(file, window) for file, _ in stack_of_script())
         return next(filter(None, loops), Loop())
 
@@ -130,7 +120,7 @@ class LoopWindows:
         first_call = self._calls
         role.set_assigned_batches(0)
         for batch in source:
-            if accumulates and not self._why_no_window and (cut := find_cut()) is not None:
+            if accumulates and (cut := find_cut()) is not None:
                 window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
                 try:
                     accumulates = yield from self._own_batches(window, loader, role)
@@ -141,7 +131,7 @@ class LoopWindows:
                 calls = self._calls
                 yield batch
                 accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
-        role.set_assigned_batches(0 if self._why_no_window else self._calls - first_call)
+        role.set_assigned_batches(self._calls - first_call)
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
         """Reads the step's remaining micro-batches into `batches`, up to the end of the epoch."""
@@ -171,25 +161,12 @@ class LoopWindows:
             if number > count:
                 break
             loader.end_of_dataloader = is_last and number == count
-            if self._check is not None:
-                self._check.watch_batch(batch)
             yield batch
-            if self._check is not None:
-                self._follow_check(self._check, is_last=number == count)
             if self._calls != first_call + number:
                 accumulates = False
                 count = len(batches)
                 self._window = None
         return accumulates
-
-    def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
-        """Stops splitting windows if a micro-batch of the first window shows a reason to stop."""
-        reason = check.reason_not_to_split(has_stepped=is_last)
-        if reason or is_last:
-            self._check = None
-        if reason:
-            self._why_no_window = reason
-            self._data.cut_anew()
 
     def accumulate_begins(self, accelerator: Any) -> None:
         """Makes this machine's last micro-batch the last of the accelerator's window."""

@@ -23,12 +23,13 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
+from thinwire.base.global_rngs import TORCH_CPU_RNG, device_rngs, seeded
 from thinwire.base.private_apis.deferred import Deferred, present_dispatch_keys
 from thinwire.base.private_apis.module_calls import Call, flatten_result
 from thinwire.base.private_apis.torch import eagerly, version_of
 from thinwire.errors import ConfigError
 from thinwire.script.join_mode.split.at_model.check import Kind, Layout, loss_checksum, weight_of
-from thinwire.script.join_mode.split.at_model.notes import Notes, Peers
+from thinwire.script.join_mode.split.at_model.notes import Notes
 from thinwire.script.join_mode.split.at_model.outputs import (
     Lineage,
     Repeats,
@@ -38,6 +39,7 @@ from thinwire.script.join_mode.split.at_model.outputs import (
     split_rows_of,
     with_rows_outermost,
 )
+from thinwire.script.join_mode.split.at_model.peers import CallPeers
 from thinwire.script.join_mode.split.at_model.rows import (
     Arguments,
     Positions,
@@ -46,8 +48,6 @@ from thinwire.script.join_mode.split.at_model.rows import (
     snapshot,
 )
 from thinwire.script.join_mode.split.at_model.state import (
-    generators_of,
-    seeded,
     switched_off,
     without_trace,
 )
@@ -114,7 +114,7 @@ class SplitCall:
         arguments: Arguments,
         layout: Layout,
         shares: Shares,
-        peers: Peers,
+        peers: CallPeers,
         notes: Notes,
     ) -> None:
         self.shares = shares
@@ -179,7 +179,7 @@ class SplitCall:
 
     def _own_generators(self, machine: int) -> AbstractContextManager[None]:
         """Gives a machine's rows their own dropout, and keeps the script's random numbers equal."""
-        generators = generators_of(self._device) if self._layout.is_random else []
+        generators = [TORCH_CPU_RNG, *device_rngs(self._device)] if self._layout.is_random else []
         return seeded(generators, derive_seed(self.shares.seed, machine) if generators else 0)
 
     # The forward pass.
@@ -325,7 +325,7 @@ class _Backward:
             that is split itself, only the source is kept.
     """
 
-    def __init__(self, shares: Shares, peers: Peers) -> None:
+    def __init__(self, shares: Shares, peers: CallPeers) -> None:
         self.factors: dict[int, dict[int, float]] = {}
         self.gradients: dict[int, list[Tensor | Source]] = defaultdict(list)
         self._shares = shares

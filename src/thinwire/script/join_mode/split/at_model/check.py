@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from thinwire.base import host
+from thinwire.base.global_rngs import TORCH_CPU_RNG, device_rngs, seeded
 from thinwire.base.private_apis.module_calls import (
     Call,
     flatten,
@@ -42,8 +43,6 @@ from thinwire.script.join_mode.split.at_model.hooks import hooks_in, is_harmless
 from thinwire.script.join_mode.split.at_model.rows import MIN_ROWS, Arguments, Positions, select
 from thinwire.script.join_mode.split.at_model.state import (
     Changes,
-    generators_of,
-    seeded,
     switched_off,
     without_trace,
 )
@@ -225,7 +224,7 @@ class _Passes:
         self._arguments = arguments
         self._eager_rows = eager_rows
         self._params = [p for p in module.parameters() if p.requires_grad]
-        self._generators = generators_of(self._params[0].device)
+        self._generators = [TORCH_CPU_RNG, *device_rngs(self._params[0].device)]
         self._without_dropout = WithoutDropout()
         self._dtypes: set[torch.dtype] = set()
         self._changed_names: set[str] = set()

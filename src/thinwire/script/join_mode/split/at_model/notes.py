@@ -15,9 +15,8 @@ import math
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 from weakref import ref
 
 import torch
@@ -31,6 +30,7 @@ from thinwire.base.private_apis.torch import in_backward
 from thinwire.base.system import REAL
 from thinwire.base.warning import warn_once
 from thinwire.script.join_mode.split.at_model.outputs import Repeats, Source, SplitRows
+from thinwire.script.join_mode.split.at_model.peers import CallPeers
 from thinwire.script.join_mode.split.at_model.rows import are_close, fingerprint_of, sample_of
 from thinwire.script.join_mode.split.at_model.scalars import PendingScalars
 
@@ -50,38 +50,6 @@ NEWER_WEIGHTS = (
 _FLOATS = {str(dtype): dtype for dtype in (torch.bfloat16, torch.float16, torch.float32)}
 """The types in which machines of different precisions may compute one tensor."""
 _LENGTH = struct.Struct("<I")
-
-
-class Peers(Protocol):
-    """The other machines, as the split calls need them."""
-
-    @property
-    def needs_no_values(self) -> bool:
-        """Whether this machine only passes through its steps, or only times them."""
-
-    @property
-    def may_wait(self) -> bool:
-        """Whether this thread may use the link now. In a backward pass, the gradient has it."""
-
-    @property
-    def fraction(self) -> float:
-        """This machine's weight in the next mean of the gradients."""
-
-    def call_begins(self, device: torch.device, seed: int) -> None:
-        """Records the random generators before a split call on a device; see `Shares`."""
-
-    def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
-        """Sends a note. Returns a function that waits for those of the other machines."""
-
-    def compare_generators(self, others: Mapping[int, Sequence[int]]) -> None:
-        """Is told the other machines' `generators`."""
-
-    @property
-    def generators(self) -> Sequence[int]:
-        """The seed of this machine's latest call, and the checksums of its generators before."""
-
-    def inside_call(self) -> AbstractContextManager[None]:
-        """Returns a context in which no further call is split."""
 
 
 @dataclass
@@ -188,7 +156,7 @@ class Notes:
         steps: the number of steps that have ended.
     """
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: CallPeers) -> None:
         self.scalars = PendingScalars()
         self.traffic = Traffic()
         self._peers = peers

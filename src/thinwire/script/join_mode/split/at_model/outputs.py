@@ -20,6 +20,7 @@ from thinwire.base.private_apis.deferred import (
     Deferred,
     Operator,
     tensors_among,
+    values_among,
     without_autocast,
 )
 from thinwire.script.join_mode.split.at_model.rows import Positions, index_of, select, snapshot
@@ -248,7 +249,7 @@ class SplitRows:
 
     def _can_follow(self, rule: Rule) -> bool:
         """Returns whether a rule cuts all split operands, and no other one needs a gradient."""
-        for value in _flat(rule.arguments):
+        for value in values_among(rule.arguments):
             tensor = value.tensor if isinstance(value, Rows) else value
             if not isinstance(tensor, Tensor):
                 continue
@@ -279,11 +280,6 @@ def with_rows_outermost(own: Tensor) -> Tensor:
 
 def _needs_gradient(tensor: Tensor) -> bool:
     return tensor.requires_grad and torch.is_grad_enabled()
-
-
-def _flat(arguments: dict[str, Any]) -> list[Any]:
-    lists = (value if isinstance(value, list) else [value] for value in arguments.values())
-    return [each for values in lists for each in values]
 
 
 def _view(operator: Operator, arguments: dict[str, Any], number: int, base: Tensor) -> Tensor:

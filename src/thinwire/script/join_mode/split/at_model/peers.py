@@ -18,7 +18,7 @@ from thinwire.script.join_mode.watch.generators import checksums_on, load_states
 
 
 class CallPeers:
-    """Implements `Peers` in notes.py, which documents the methods.
+    """The other machines, as the split calls need them.
 
     Args:
         step_sampler: tells whether this machine only passes through its steps.
@@ -27,7 +27,8 @@ class CallPeers:
 
     Attributes:
         depth: the number of split or checked calls that are running.
-        fraction, generators: see `Peers`.
+        fraction: this machine's weight in the next mean of the gradients.
+        generators: the seed of this machine's latest call, and its generators' checksums before.
     """
 
     def __init__(self, step_sampler: StepSampler, other_parts: OtherParts, is_trial: bool) -> None:
@@ -41,22 +42,27 @@ class CallPeers:
 
     @property
     def needs_no_values(self) -> bool:
+        """Whether this machine only passes through its steps, or only times them."""
         return self._step_sampler.skims or self._is_trial
 
     @property
     def may_wait(self) -> bool:
+        """Whether this thread may use the link now. In a backward pass, the gradient has it."""
         return current_thread() is main_thread() and not in_backward()
 
     def call_begins(self, device: torch.device, seed: int) -> None:
+        """Records the random generators before a split call on a device; see `Shares`."""
         self._device = device
         self.generators = (seed, *checksums_on(device))
 
     def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
+        """Sends a note. Returns a function that waits for those of the other machines."""
         collect = self._other_parts.post(note) if self.may_wait else dict
         machine = self._step_sampler.machine
         return lambda: {other: data for other, data in collect().items() if other != machine}
 
     def compare_generators(self, others: Mapping[int, Sequence[int]]) -> None:
+        """Is told the other machines' `generators`."""
         # All machines get the first one's random numbers, so that they draw the same batches.
         # A machine that computes on its CPU has no checksum of a GPU's generator.
         columns = zip_longest(self.generators, *others.values())
@@ -72,6 +78,7 @@ class CallPeers:
 
     @contextmanager
     def inside_call(self) -> Iterator[None]:
+        """Keeps any further call from being split, for a block."""
         self.depth += 1
         try:
             yield

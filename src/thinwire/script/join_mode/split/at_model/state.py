@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-import torch
 from torch import nn
 
+from thinwire.base.global_rngs import HOST_RNGS, preserved
 from thinwire.base.private_apis.module_calls import WriteLog, is_plain_tensor
 from thinwire.base.private_apis.torch import BeforeCall, own_buffers, own_parameters
-from thinwire.script.join_mode.watch.generators import host_states, set_host_states
 
 Changes = dict[str, Any]
 """The new value of each attribute, buffer and parameter that a pass has changed, by its name."""
@@ -88,32 +87,8 @@ def switched_off(flag: str, layers: Iterable[nn.Module]) -> Iterator[None]:
             setattr(layer, flag, True)
 
 
-def generators_of(device: torch.device) -> list[torch.Generator]:
-    """Returns torch's default generators for a model on a device."""
-    if device.type == "cuda":
-        return [torch.default_generator, torch.cuda.default_generators[device.index]]
-    return [torch.default_generator]
-
-
-@contextmanager
-def seeded(generators: Sequence[torch.Generator], seed: int) -> Iterator[None]:
-    """Seeds some generators for a block, and restores them afterwards."""
-    states = [generator.get_state() for generator in generators]
-    for generator in generators:
-        generator.manual_seed(seed)
-    try:
-        yield
-    finally:
-        for generator, state in zip(generators, states, strict=True):
-            generator.set_state(state)
-
-
 @contextmanager
 def without_trace(module: nn.Module, written: Collection[str] | None = None) -> Iterator[Changes]:
     """Like `unchanged`, and also restores the generators of Python, NumPy and torch's CPU."""
-    states = host_states()
-    try:
-        with unchanged(module, written) as changes:
-            yield changes
-    finally:
-        set_host_states(states)
+    with preserved(HOST_RNGS), unchanged(module, written) as changes:
+        yield changes
