@@ -101,6 +101,7 @@ def test_the_last_line_compares_the_files(tmp_path, mode, kind, words) -> None:
     assert words in log.splitlines()[-1]
     assert ("[different-saves]" in log) == (kind != "settings")
     assert ("weight_decay is 0 and 0.1" in log) == (kind == "settings")
+    assert ("have chosen different epochs" in log) == ((mode, kind) == ("join", "best"))
     assert ("% of their norm" in log) == (kind != "settings")
 
 

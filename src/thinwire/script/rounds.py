@@ -43,6 +43,8 @@ class StateKeeper(ABC):
         has_closing_rounds: whether a round may run before it is due; see closing/.
         shares_guesses: whether rounds tell all workers if one worker detects no epochs.
         steps_of_epoch: the number of steps in this rank's current epoch; 0 if it is unknown.
+        read_after_epoch: the step count at the end of the last epoch after which the script read
+            its model; 0 if there is no such epoch.
     """
 
     earlier_steps = 0
@@ -53,6 +55,7 @@ class StateKeeper(ABC):
     has_closing_rounds = True
     shares_guesses = False
     steps_of_epoch = 0
+    read_after_epoch = 0
 
     @abstractmethod
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:

@@ -42,7 +42,7 @@ class Machine:
     def may_wait(self):
         return not in_backward()
 
-    def call_begins(self, device, seed):
+    def call_begins(self, device, place):
         pass
 
     def post(self, note):

@@ -156,6 +156,23 @@ def test_no_pass_stays_in_memory_through_an_object_that_it_returns_or_stores():
     assert kinds_of(Model(caching)) == [Kind.ROWS, Kind.ROWS]
 
 
+@pytest.mark.parametrize(
+    ("scalar", "kind"),
+    [(lambda y: torch.tensor(4096), Kind.SAME), (lambda y: (y < 0).sum(), Kind.SUM)],
+)
+def test_an_integer_is_a_constant_or_a_count(scalar, kind):
+    assert kinds_of(Model(lambda model, h, y: (h, scalar(y)))) == [Kind.ROWS, kind]
+
+
+def test_the_cache_of_a_language_model_has_rows():
+    hf = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "vocab_size": 32}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    model = hf.MistralForCausalLM(hf.MistralConfig(**sizes, **heads, sliding_window=8))
+    kinds = check_call(model, model, Arguments((torch.randint(32, (8, 5)),), {})).kinds
+    assert (kinds.count(Kind.ROWS), {*kinds}) == (3, {Kind.ROWS, Kind.SAME})
+
+
 class Sequences(nn.Module):
     """Returns a function of its layers and a sequence, which has time first."""
 

@@ -207,8 +207,14 @@ class Slots:
         self.logits = logits
 
 
+class Mirror(dict):
+    def __init__(self, logits):
+        super().__init__(logits=logits)
+        self.logits = logits
+
+
 @pytest.mark.parametrize(
-    "wrap", [Slots, torch.distributions.Categorical, lambda logits: logits.detach().numpy()]
+    "wrap", [Slots, Mirror, torch.distributions.Categorical, lambda logits: logits.detach().numpy()]
 )
 def test_rows_inside_an_object_that_cannot_be_rebuilt_are_refused(wrap):
     model = nn.Linear(5, 3)

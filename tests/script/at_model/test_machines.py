@@ -491,7 +491,7 @@ def test_a_generator_learns_through_a_call_that_precedes_the_critics_step(run): 
 def test_one_machine_trains_if_the_loss_is_weighted_by_a_gradient(run):  # noqa: F811
     weighted = (
         "fake = model(torch.randn(16, 4)); loss = fake.square().mean(); "
-        "(grad,) = torch.autograd.grad(loss, model.weight, retain_graph=True); "
+        "grad, _ = torch.autograd.grad(loss, model.parameters(), retain_graph=True); "
         "makes.zero_grad(); (loss / grad.norm()).backward(); makes.step(); continue"
     )
     Path("train.py").write_text(GAN.replace("fake = model(torch.randn(16, 4))", weighted))

@@ -22,7 +22,7 @@ def generator(monkeypatch):
 def second_machine(swap):
     other_parts = SimpleNamespace(post=lambda note: lambda: swap(note))
     peers = CallPeers(SimpleNamespace(machine=1), other_parts, is_trial=False)
-    peers.call_begins(GPU, seed=7)
+    peers.call_begins(GPU, place=7)
     return peers
 
 

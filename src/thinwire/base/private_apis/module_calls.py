@@ -58,7 +58,9 @@ def flatten_result(result: Any, depth: int = OBJECT_DEPTH) -> tuple[list[Any], R
 
 
 def _open_object(leaf: Any, depth: int) -> tuple[list[Any], Rebuild]:
-    if isinstance(leaf, Tensor) or callable(leaf) or not (depth and hasattr(leaf, "__dict__")):
+    # A container of an unknown type may keep its tensors twice: as items and as attributes.
+    is_opaque = isinstance(leaf, Tensor | dict | list | tuple | set) or callable(leaf)
+    if is_opaque or not (depth and hasattr(leaf, "__dict__")):
         return [leaf], next
     contents, rebuild_attributes = flatten_result(vars(leaf), depth - 1)
     if not any(map(torch.is_tensor, contents)):

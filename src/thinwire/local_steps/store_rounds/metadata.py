@@ -64,6 +64,7 @@ class ScriptProgress(NamedTuple):
         last_step: the step at which the script's trainer ends, if other machines are slower.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
         epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
+        saved: the position of the last epoch end after which the script has read its model.
     """
 
     step: int = 0
@@ -72,6 +73,7 @@ class ScriptProgress(NamedTuple):
     last_step: int = 0
     block: int = 0
     epoch: Sequence[int] = ()
+    saved: int = 0
 
 
 class DataEvidence(NamedTuple):

@@ -358,6 +358,8 @@ class _Followed:
             with untraced():
                 checksums = sample_checksums(map(sample_elements, self._params()))
         self._check.record([LAST_READ], checksums)
+        if closer.is_after_epoch:
+            rounds.state_keeper.read_after_epoch = rounds.runner.position
         if closer.has_left_training and not has_failed():
             rounds.worker.unsent.warn_of_missing_steps()
         else:

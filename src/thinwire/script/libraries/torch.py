@@ -7,7 +7,7 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, ValuesView
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -348,7 +348,7 @@ def _watch_gradients() -> None:
             machine_data().splitter.pass_is_captured()
         if not follower.cache_info().currsize:
             return run(*args, **kwargs)
-        return _uncompiled()(_call_grad, functools.partial(run, *args, **kwargs))
+        return _uncompiled()(_call_grad, run, args, kwargs)
 
     @patch(torch, "compile")
     def compile_model(original: Call, /, *args: Any, **kwargs: Any) -> Any:
@@ -410,9 +410,13 @@ def _with_plain_tensors(compiled: Call) -> Call:
     return call
 
 
-def _call_grad(call: functools.partial[Any]) -> Any:
+def _call_grad(run: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Runs a call of `torch.autograd.grad`, and reports it if it may give a step its gradients."""
-    arguments = dict(zip(GRAD_ARGUMENTS, call.args, strict=False)) | call.keywords
+    # A generator, such as `model.parameters()`, can be read only once.
+    args = tuple(map(_reusable, args))
+    kwargs = {name: _reusable(value) for name, value in kwargs.items()}
+    call = functools.partial(run, *args, **kwargs)
+    arguments = dict(zip(GRAD_ARGUMENTS, args, strict=False)) | kwargs
     outputs = _as_list(arguments.get("outputs"))
     inputs = _as_list(arguments.get("inputs"))
     _require_gradients(inputs)
@@ -421,9 +425,10 @@ def _call_grad(call: functools.partial[Any]) -> Any:
         # A graph that is kept serves a later pass, as for a gradient penalty. `torch.func.grad`
         # always keeps its graph, and is the only transform around a loss whose depth is 1.
         keeps_graph = arguments.get("retain_graph") or arguments.get("create_graph")
-        if loss.numel() == 1 and transform_depth(loss) == int(bool(keeps_graph)):
+        is_for_step = loss.numel() == 1 and transform_depth(loss) == int(bool(keeps_graph))
+        if is_for_step and not isinstance(arguments["inputs"], Mapping):
             return joined_world().grad_is_called(call, loss, inputs)
-    if any(type(each) is torch.nn.Parameter for each in inputs):
+    if any(isinstance(each, torch.nn.Parameter) for each in inputs):
         joined_world().gradient_is_read()
     return call()
 
@@ -434,7 +439,13 @@ def _require_gradients(inputs: list[Any]) -> None:
             tensor.require_gradient()
 
 
+def _reusable(value: Any) -> Any:
+    return [*value] if isinstance(value, Iterator | ValuesView) else value
+
+
 def _as_list(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return [*value.values()]
     return list(value) if isinstance(value, list | tuple) else [value]
 
 

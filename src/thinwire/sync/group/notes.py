@@ -1,8 +1,8 @@
 """Notes: a few numbers that machines send each other during a step.
 
 They are needed if a machine's loss depends on the other machines' divisors (the counts that their
-losses average over), or if a script reads its loss before the backward pass. The k-th notes of all
-machines belong together if they have the same topic. If not, the rest of the step has no notes.
+losses average over), and for a trainer's metrics. The k-th notes of all machines belong together if
+they have the same topic. If not, the rest of the step has no notes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from thinwire.base.host import Bytes
 
 MAX_NOTES = 1024
-"""The maximum number of notes in one step. A script may read a loss for each of its samples."""
+"""The maximum number of notes in one step. A step may have many backward passes."""
 
 Carrier = Callable[[bytes], Mapping[int, Bytes]]
 """Sends a note, and returns the notes of all machines that have one: `Manager.all_gather`, or

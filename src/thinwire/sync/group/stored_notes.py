@@ -3,13 +3,9 @@
     notes/0/2.81723.0.120.1    from rank 0 of machine 2, in its incarnation (start) 81723: the
                                second note after step 120 of optimizer 0
 
-A *note* is a few numbers that machines send each other during a step; see notes.py. Local steps and
-machines with several ranks send theirs through the store. No message marks the end of a step here,
-so waits are bounded: a machine whose note has not arrived is left out until it is at the same step
-again.
-
-The coroutines yield store requests such as `Create`, and get the answers from a driver; see
-coordination/store/calls.py.
+A *note* is a few numbers that machines send each other during a step; see notes.py. Machines with
+several ranks send theirs through the store. No message marks the end of a step here, so waits are
+bounded: a machine whose note has not arrived is left out until it is at the same step again.
 """
 
 from __future__ import annotations

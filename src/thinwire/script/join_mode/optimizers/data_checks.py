@@ -28,6 +28,7 @@ from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.coordination.plans.shards import Shard
 from thinwire.local_steps.store_rounds.metadata import DataEvidence, RoundMetadata
+from thinwire.script.checks.comparison import OTHER_STEP
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import DataPosition
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
@@ -46,7 +47,7 @@ MAX_CHANGING_LR_RATIO = 1.25
 """Changing learning rates may differ by this factor, since a gradient scaler may delay one."""
 STARTUP_STEPS = 6
 """In a script without a loader, what looks like an evaluation is ignored for this many steps."""
-NOT_ABOUT_SHARDING = ("hashes", "rates", "stale")
+NOT_ABOUT_SHARDING = ("hashes", "rates", "stale", "chosen")
 """The kinds of warnings against which --own-data does not help."""
 SAME_BATCHES = (
     "machines %s train on the same batches, so all but one add nothing. Read the data with a "
@@ -206,7 +207,22 @@ class DataChecks:
                 self._compare_positions(rank, *positions, own.script.step == other.script.step)
             self._compare_samples(rank, own, other)
             self._compare_learning_rates(rank, own, other)
+            self._compare_choices(rank, own, other)
         self._previous_metadata = metadata
+
+    def _compare_choices(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        """Warns if two machines with equal epochs made their last save after different epochs."""
+        has_same_epoch = own.script.epoch and own.script.epoch == other.script.epoch
+        is_comparable = has_same_epoch and own.script.saved and other.script.saved
+        if is_comparable and own.script.saved != other.script.saved:
+            self._warn(
+                "different-saves",
+                "chosen",
+                "machines %d and %d have chosen different epochs to save or copy their model: the "
+                "last ended at steps %d and %d. %s",
+                self._data.machine, rank, own.script.saved, other.script.saved,
+                OTHER_STEP.format(noun="machine"),
+            )  # fmt: skip
 
     def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
         """Adds a round's samples to the sample counts."""

@@ -346,6 +346,7 @@ class StateInStore(StateKeeper):
             rates=[None if group.get("lr") is None else float(group["lr"]) for group in groups],
             block=self.block.state.value,
             epoch=self._epoch_mark() if rounds.has_epochs else [],
+            saved=self.read_after_epoch,
         )
         metadata = RoundMetadata(
             update=UpdateInfo(rounds.skips.samples * rounds.worker.site.size),

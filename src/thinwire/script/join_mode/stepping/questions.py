@@ -21,7 +21,7 @@ from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.script.join_mode.optimizers.registry import OptimizerRegistry
 from thinwire.script.join_mode.process.machine import own_identity, own_ranks
 from thinwire.script.join_mode.process.store import open_driver
-from thinwire.script.join_mode.split.other_parts import Collect
+from thinwire.script.join_mode.split.other_parts import Collect, WayOfLosses
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
 from thinwire.transport.listener.messages import Follow
@@ -60,7 +60,8 @@ class RankQuestions:
         has_others = len(plan.members) > 1 and not self._data.step_sampler.skims
         self._active_machines = plan.active_machines
         group = (*plan.active_machines, plan.members) if has_others else ()
-        self._data.other_parts.follow(group, self._swap, "by notes", self._post_bytes)
+        losses: WayOfLosses = "by notes" if len(plan.active_machines) > 1 else "in frames"
+        self._data.other_parts.follow(group, self._swap, losses, self._post_bytes)
 
     @cached_property
     def _folder(self) -> NoteFolder:

@@ -35,7 +35,7 @@ DROPPED = (
     "the script has skipped a batch at step %d on machines %s only, so the others drop it, too (%d "
     "such batches so far). Their optimizers and schedulers take no step, but the script's own "
     "counts and sums include that batch. To make the same decision on all machines, test the loss, "
-    "as with torch.isnan(loss)"
+    "as with torch.isnan(loss); with --batch split, after backward()"
 )
 DIFFERENT_BATCHES = (
     "the machines average gradients of different batches, so the result differs from training on "

@@ -138,19 +138,20 @@ class SplitCall:
         earlier = {id(batch): batch for call in earlier_calls for batch in call._batches}
         new_inputs = [tensor for tensor in inputs if id(tensor) not in self._origins]
         self._batches: tuple[Tensor, ...] = (*earlier.values(), *map(sample_of, new_inputs))
+        self._seed = torch.initial_seed(), shares.place
         self._backward = _Backward(shares, peers)
 
     def run(self) -> Any:
         """Returns the whole outputs."""
         shares = self.shares
         kinds = self._layout.kinds
-        self._peers.call_begins(self._device, shares.seed)
+        self._peers.call_begins(self._device, shares.place)
         # A compiled graph would hide the divisor of a mean, by which the parts are weighted.
         stance = eagerly() if Kind.MEAN in kinds else nullcontext()
         with stance, self._own_generators(shares.machine):
             result = self._arguments.apply(self._call, shares.own_rows, self._own_rows_of)
         parts, rebuild = flatten_result(result)
-        topic = zlib.crc32(f"{shares.seed} {shares.rows} {self._layout.parameters}".encode())
+        topic = zlib.crc32(f"{self._seed} {shares.rows} {self._layout.parameters}".encode())
         lineage = Lineage(topic, self._repeat, self._batches)
         outputs = [
             self._whole_rows(own, Source(lineage, index)) if kind is Kind.ROWS else own
@@ -180,7 +181,7 @@ class SplitCall:
     def _own_generators(self, machine: int) -> AbstractContextManager[None]:
         """Gives a machine's rows their own dropout, and keeps the script's random numbers equal."""
         generators = [TORCH_CPU_RNG, *device_rngs(self._device)] if self._layout.is_random else []
-        return seeded(generators, derive_seed(self.shares.seed, machine) if generators else 0)
+        return seeded(generators, derive_seed(self._seed, machine) if generators else 0)
 
     # The forward pass.
 

@@ -210,6 +210,7 @@ class _Passes:
     Attributes:
         is_random: whether a pass has used torch's generators.
         divisors: see `Layout`.
+        derived: the indices of the outputs that follow from the rows' values, after `trace`.
         forms: the `loss_checksum` of each eager pass's outputs.
     """
 
@@ -219,6 +220,7 @@ class _Passes:
         self.is_random = False
         self.divisors: dict[int, LossDivisors] = {}
         self.forms: set[int] = set()
+        self.derived: set[int] = set()
         self._module = module
         self._call = call
         self._arguments = arguments
@@ -243,7 +245,7 @@ class _Passes:
         again = self.run(positions, 1, has_gradients) if self.is_random else whole
         results = [self.run(part, seed, has_gradients) for seed, part in enumerate(parts, 2)]
         tolerance = _tolerance(self._module, self._dtypes)
-        return _Comparison(whole, again, results, parts, tolerance)
+        return _Comparison(whole, again, results, parts, tolerance, self.derived)
 
     def trace(self, positions: Positions) -> RowTrace:
         """Runs the call on some rows, and keeps nothing but its trace."""
@@ -257,6 +259,7 @@ class _Passes:
             outputs = self._forward(positions, trace.add_rows)
         # Rows inside an object that could not be opened would reach the script as a part.
         objects = [each for each in outputs if not torch.is_tensor(each)]
+        self.derived = {n for n, each in enumerate(outputs) if trace.is_derived(each)}
         del outputs
         trace.look_for_kept_rows()
         if any(isinstance(each, np.ndarray) for each in objects):
@@ -425,6 +428,7 @@ class _Comparison(NamedTuple):
     results: Sequence[_Pass]
     parts: Sequence[Positions]
     tolerance: float
+    derived: set[int]
 
     def kinds(self) -> list[Kind]:
         if any(len(result.outputs) != len(self.whole.outputs) for result in self.results):
@@ -458,8 +462,11 @@ class _Comparison(NamedTuple):
 
     def _kind_of_scalar(self, index: int) -> Kind:
         whole = self.whole.outputs[index]
-        for kind in (Kind.MEAN, Kind.SUM):
-            values = [result.outputs[index].float() for result in self.results]
+        values = [result.outputs[index].float() for result in self.results]
+        is_integer = not whole.is_floating_point()
+        if is_integer and index not in self.derived and whole and all(v == whole for v in values):
+            return Kind.SAME  # A constant, such as the window of a cache.
+        for kind in (Kind.SUM,) if is_integer else (Kind.MEAN, Kind.SUM):
             total = self._addends(values, index, kind).sum(0)
             if self._is_close(total, whole, self.again.outputs[index]):
                 return kind

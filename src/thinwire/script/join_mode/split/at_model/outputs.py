@@ -36,7 +36,7 @@ class Shares(NamedTuple):
         rows: the rows of each machine that has a share.
         all_rows: the number of the call's rows.
         own_rows: the rows that this machine computes, even if it has no share.
-        seed: a number for the call that is equal on all machines.
+        place: a checksum of the script's step and the call's number in it.
         step: the number of exchanges that this process has had before the call.
     """
 
@@ -44,7 +44,7 @@ class Shares(NamedTuple):
     rows: Mapping[int, Positions]
     all_rows: int
     own_rows: Positions
-    seed: int
+    place: int
     step: int
 
     def match(self, other: Shares) -> bool:

@@ -28,7 +28,7 @@ class CallPeers:
     Attributes:
         depth: the number of split or checked calls that are running.
         fraction: this machine's weight in the next mean of the gradients.
-        generators: the seed of this machine's latest call, and its generators' checksums before.
+        generators: the place of this machine's latest call, and its generators' checksums before.
     """
 
     def __init__(self, step_sampler: StepSampler, other_parts: OtherParts, is_trial: bool) -> None:
@@ -50,10 +50,10 @@ class CallPeers:
         """Whether this thread may use the link now. In a backward pass, the gradient has it."""
         return current_thread() is main_thread() and not in_backward()
 
-    def call_begins(self, device: torch.device, seed: int) -> None:
+    def call_begins(self, device: torch.device, place: int) -> None:
         """Records the random generators before a split call on a device; see `Shares`."""
         self._device = device
-        self.generators = (seed, *checksums_on(device))
+        self.generators = (place, *checksums_on(device))
 
     def post(self, note: bytes) -> Callable[[], Mapping[int, Bytes]]:
         """Sends a note. Returns a function that waits for those of the other machines."""
@@ -67,7 +67,7 @@ class CallPeers:
         # A machine that computes on its CPU has no checksum of a GPU's generator.
         columns = zip_longest(self.generators, *others.values())
         differ = [len({*column} - {None}) > 1 for column in columns]
-        # Machines with different seeds are at different calls, where their states should differ.
+        # At different places in the script, the states should differ.
         if not any(differ) or differ[0]:
             return
         first = min(self._step_sampler.machine, *others)

@@ -17,6 +17,7 @@ from thinwire.base import host
 from thinwire.base.platforms import linux
 from thinwire.base.private_apis.module_calls import AroundCall, Call
 from thinwire.base.private_apis.torch import has_compiled, in_backward, is_capturing
+from thinwire.base.warning import warn_once
 from thinwire.coordination.plans.cut import Cut
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.step_sampler import StepSampler
@@ -51,8 +52,8 @@ OTHER_LOSSES = (
     "from earlier steps, which a machine that has joined late lacks. Start all machines together"
 )
 READS_GRADIENT = (
-    "it computes with a gradient of its weights from torch.autograd.grad, of which each machine "
-    "would have only a part"
+    "the script computes with a gradient of its weights from torch.autograd.grad, of which each "
+    "machine would have only a part"
 )
 
 
@@ -217,9 +218,8 @@ class ModelSplit(Split):
         rows = {m: tuple(cut.taken(plan.shares, m, arguments.rows)) for m in active}
         own_rows = rows.get(machine) or tuple(range(cut.least))
         self._set_part(_fraction_of(machine, plan, cut), cut, plan)
-        name = f"{torch.initial_seed()} {self._count_steps()} {len(calls.split)}"
-        seed = zlib.crc32(name.encode())
-        shares = Shares(machine, rows, arguments.rows, own_rows, seed, self._notes.steps)
+        place = zlib.crc32(f"{self._count_steps()} {len(calls.split)}".encode())
+        shares = Shares(machine, rows, arguments.rows, own_rows, place, self._notes.steps)
         # The gradient for any other input would be only that of this machine's rows.
         if any(t.requires_grad and not origin_of(t, shares) for t in arguments.tensors):
             return None
@@ -254,6 +254,8 @@ class ModelSplit(Split):
         """Runs when the script gets a gradient of its weights, which no exchange has completed."""
         if self._is_chosen and not (self._peers.depth or in_backward()):
             self._checks.refuse_all(READS_GRADIENT)
+            if self._calls is not None and self._calls.split:
+                warn_once("inexact-split", f"one step was inexact, since {READS_GRADIENT}")
 
     def pass_ends(self) -> None:
         """Receives theirs."""

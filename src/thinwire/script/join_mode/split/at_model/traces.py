@@ -51,6 +51,10 @@ class RowTrace:
             for output in outputs:
                 self.add_rows(output)
 
+    def is_derived(self, value: Any) -> bool:
+        """Returns whether a value is a tensor that follows from the rows."""
+        return torch.is_tensor(value) and value in self._derived
+
     def memory_is_read(self, tensor: Tensor) -> None:
         """Records that Python gets a tensor's values."""
         self.reads_values |= tensor in self._derived
