@@ -56,13 +56,10 @@ class Drift:
         named: the tensors that rounds update.
         site: this rank's site.
         on_host: whether to keep the state on the host, because the GPU lacks the memory.
-
-    Attributes:
-        stretch: the number of steps in the mean update, divided by that in this worker's update.
     """
 
     def __init__(self, named: Named, site: Site, on_host: bool = False) -> None:
-        self.on_host, self.stretch = on_host, 1.0
+        self.on_host, self._stretch = on_host, 1.0
         self._params, self._site = [p for _, p in named], site
         self._known = self._coming = Known()
         self._sum: Tensor | None = None
@@ -84,6 +81,10 @@ class Drift:
             for p in self._params
         ]
         self._coming = Known(1, zeros)
+
+    def set_stretch(self, stretch: float) -> None:
+        """Sets the number of steps in the mean update, divided by that in this worker's update."""
+        self._stretch = stretch
 
     def move(self, on_host: bool) -> None:
         """Moves the shifts and the gradient sum to the host, or to the parameters' devices."""
@@ -147,7 +148,7 @@ class Drift:
         sent = outcome.ctx.zeros()
         mean = outcome.ctx.zeros()
         for tile in outcome.tiles():
-            kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, self.stretch)
+            kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, self._stretch)
             tile.mean(mean[tile.low : tile.high])
         shifts = [rule.kept * shift for shift in known.shifts]
         own = list(map(self._site.piece, self._params, shifts))

@@ -246,7 +246,7 @@ class StateInStore(StateKeeper):
         return self._data.sweeps.batches_of_epoch()
 
     def last_step_of_trainer(self) -> int:
-        return self.step_counter.last_step
+        return self.step_counter.last_trainer_step
 
     def has_trainer(self) -> bool:
         return self._data.activity.fit is not None

@@ -1,9 +1,13 @@
 """Counts one optimizer's steps according to the run's step ratio.
 
 With sharded data, a slower machine takes fewer steps per round. The *step ratio* is the number of
-steps that each machine takes in the same time, and the run's *plan* sets it. The *leader* here is
-the optimizer whose rounds choose the plans. A *round* is the exchange of updates after some local
-steps, and a *sweep* is one iteration over a loader. run_position.py has the run's position.
+steps that each machine takes in the same time, and the run's *plan* sets it. The units are:
+
+    machine step    one step that this machine's optimizer takes
+    run step        one step of the fastest machine; rounds and `PositionInRun` count these
+    trainer step    one step by the count of this machine's trainer, such as Lightning's
+
+A *round* is the exchange of updates after some steps, and a *sweep* is one iteration over a loader.
 """
 
 from __future__ import annotations
@@ -28,11 +32,7 @@ from thinwire.coordination.store.calls import unless_stopped
 from thinwire.local_steps.join_protocol.rounds.planning import Planning
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
-from thinwire.script.join_mode.data.batch_size import (
-    batch_factor,
-    note_on_fixed_steps,
-    warning_for,
-)
+from thinwire.script.join_mode.data import batch_size
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.records import OpenSweep
 from thinwire.script.join_mode.optimizers.join_block import JoinBlock
@@ -50,7 +50,7 @@ def _store(plans: Sequence[Plan]) -> None:
 
 
 class StepCounter:
-    """Computes the weight of this machine's steps, in steps of the fastest machine.
+    """Converts this machine's steps to run steps, and reports on them in each round's metadata.
 
     A script that counts epochs ends together with the faster machines, so its step count is scaled
     up to match. Any other script falls behind, as it would after rejoining the run. A trainer then
@@ -66,7 +66,7 @@ class StepCounter:
         block: tracks the script's `join()` blocks.
 
     Attributes:
-        last_step: the step at which a trainer has said that it ends, by its own count; else 0.
+        last_trainer_step: the trainer step at which a trainer has said that it ends; else 0.
     """
 
     def __init__(
@@ -80,14 +80,14 @@ class StepCounter:
             protocol, rounds.runner, data.step_sampler, data.division.work, _store
         )
         rounds.on_detach.callback(self._planning.resign)
-        self._speed = command_options()["join"].get("speed") or 0.0
+        self._speed_option = command_options()["join"].get("speed") or 0.0
         self._ratio_check = RatioCheck(protocol, self._planning)
-        self.last_step = 0
-        self._steps: tuple[int, ...] = ()  # The step ratio, indexed by machine.
-        self._weights: StepWeights
+        self.last_trainer_step = 0
+        self._ratio: tuple[int, ...] = ()  # The step ratio, indexed by machine.
+        self._step_weights: StepWeights
         # A histogram of the number of batches between two steps.
-        self._batches: Counter[int] = Counter()
-        self._fetched = 0
+        self._batch_counts: Counter[int] = Counter()
+        self._batches_fetched = 0
         self._may_advise = not protocol.phase.folder and rounds.worker.site.rank == 0
         self._unread: list[int] = []
         # A copy, since an overlapped round runs in a thread, and ends at another step on each rank.
@@ -102,8 +102,8 @@ class StepCounter:
 
     @property
     def speed(self) -> Fraction:
-        """This machine's steps per step of the fastest machine; 0 if it takes no part."""
-        return Fraction(self._steps[self._data.machine], max(self._steps))
+        """The machine steps per run step; 0 if this machine takes no part."""
+        return Fraction(self._ratio[self._data.machine], max(self._ratio))
 
     @property
     def counts_epochs(self) -> bool:
@@ -118,13 +118,13 @@ class StepCounter:
 
     @property
     def scale(self) -> Fraction | None:
-        """The run's steps per step of the script; None while a trainer cannot know that yet."""
+        """The run steps per step of the script; None while a trainer cannot know that yet."""
         data = self._data
         if self.speed in (0, 1):
             return Fraction(1)
-        if self.last_step:
+        if self.last_trainer_step:
             # The speed is not enough: the last step may be fixed, or depend on a loader's length.
-            return Fraction(self._position.last_step, self.last_step) or None
+            return Fraction(self._position.last_step, self.last_trainer_step) or None
         return 1 / self.speed if self.counts_epochs and data.shards_all_loaders else Fraction(1)
 
     @property
@@ -133,50 +133,55 @@ class StepCounter:
         return self._split is not None and self._split.is_idle
 
     def lead(self, skipper: StepSkipper, last_step: float) -> None:
-        """Gives a trainer's skipper the step scale. The trainer's count ends at `last_step`."""
-        self.last_step = int(last_step) if 0 < last_step < math.inf else 0
-        # Skips of up to two of this machine's steps are usual, and are not logged.
+        """Gives `scale` to the skipper of a trainer that ends at the trainer step `last_step`."""
+        self.last_trainer_step = int(last_step) if 0 < last_step < math.inf else 0
+        # Skips of up to two machine steps are usual, and are not logged.
         skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
 
     def count_step(self) -> tuple[int, int]:
-        """Returns the weight of a step for the rounds, and its weight for the script's progress."""
+        """Counts a machine step. Returns its run steps, and the steps that the script counts."""
         data = self._data
         if self._loop_counts_epochs is None and data.activity.fit is None:
             self._loop_counts_epochs = counts_epochs()
-        if (latest := data.sweeps.latest_training_sweep()) is not None:
-            fetched = latest.batches_yielded
-            is_same_sweep = 0 < self._fetched <= fetched
-            # The key is added even with a count of 0, since the order of keys breaks ties.
-            self._batches[fetched - self._fetched] += 1 if is_same_sweep else 0
-            self._fetched = fetched
-        self._follow_plan()
-        if latest is not None:
-            is_shortened = (
-                self.counts_epochs and latest.is_sharded and not data.division.splits_steps
-            )
-            if is_shortened != self._is_shortened:
-                self._is_shortened = is_shortened
-                self._update_step_ratio()
+        latest = data.sweeps.latest_training_sweep()
+        self._follow_data(latest)
         runner = self._rounds.runner
         if self._may_advise and runner.pacer.last_step:
-            steps = self.last_step or runner.pacer.last_step
+            total_steps = self.last_trainer_step or runner.pacer.last_step
             if latest is not None or not data.activity.counts.fetches:
-                self._advise_on_batch_size(latest, steps)
-        if not self._steps[data.machine]:
+                self._advise_on_batch_size(latest, total_steps)
+        if not self._ratio[data.machine]:
             # Without a share, this step makes a round due, in which the machine waits for the end.
             return runner.until_meeting, 1
-        step_weight = self._weights.next()
-        self._position.count(step_weight)
-        progress = step_weight if (self.scale or 1) > 1 else 1
-        if self._position.step - self._rounds.script_steps > 2 * max(self._steps):
+        run_steps = self._step_weights.next()
+        self._position.count(run_steps)
+        script_steps = run_steps if (self.scale or 1) > 1 else 1
+        if self._position.step - self._rounds.script_steps > 2 * max(self._ratio):
             # This machine fell behind while it was slow. It reads the rest of its small shard at
             # the speed that the newest plan has measured, and so catches up.
             newest = data.division.plans[-1].steps
-            if newest != self._steps and newest[data.machine]:
-                step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
-        if runner.until_meeting <= step_weight:  # Later, the sweep may no longer exist.
+            if newest != self._ratio and newest[data.machine]:
+                run_steps = min(run_steps, math.ceil(max(newest) / newest[data.machine]))
+        if runner.until_meeting <= run_steps:  # Later, the sweep may no longer exist.
             self._unread = self._first_unread(latest)
-        return step_weight, progress
+        return run_steps, script_steps
+
+    def _follow_data(self, latest: OpenSweep | None) -> None:
+        """Records a machine step's batches, and follows changes of the plan and the sharding."""
+        if latest is not None:
+            fetched = latest.batches_yielded
+            is_same_sweep = 0 < self._batches_fetched <= fetched
+            # The key is added even with a count of 0, since the order of keys breaks ties.
+            self._batch_counts[fetched - self._batches_fetched] += 1 if is_same_sweep else 0
+            self._batches_fetched = fetched
+        self._follow_plan()
+        if latest is None:
+            return
+        splits_steps = self._data.division.splits_steps
+        is_shortened = self.counts_epochs and latest.is_sharded and not splits_steps
+        if is_shortened != self._is_shortened:
+            self._is_shortened = is_shortened
+            self._update_batch_factor()
 
     def step_ends(self) -> None:
         """Runs after each step that the optimizer has really taken, before any round."""
@@ -189,9 +194,9 @@ class StepCounter:
         if self._split is not None:
             self._split.step_is_fast_forwarded()
 
-    def _update_step_ratio(self) -> None:
-        """Tells the worker the ratio of a single machine's step count to this run's step count."""
-        factor = batch_factor(self._data.division.work().samples, self._steps)
+    def _update_batch_factor(self) -> None:
+        """Tells the worker by what factor sharding reduces a single machine's number of steps."""
+        factor = batch_size.batch_factor(self._data.division.work().samples, self._ratio)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
     def _advise_on_batch_size(self, latest: OpenSweep | None, steps: int) -> None:
@@ -202,43 +207,43 @@ class StepCounter:
         is_sharded = data.division.sharding_enabled if latest is None else latest.is_sharded
         if not is_sharded or self.speed != 1 or data.division.splits_steps:
             return
-        factor = batch_factor(data.division.work().samples, self._steps)
+        factor = batch_size.batch_factor(data.division.work().samples, self._ratio)
         may_split = not data.division.wants_split and len(set(data.division.shapes())) == 1
         role = None if latest is None else latest.role
         can_split = may_split and data.choice.cut_for(role).unit != "batch"
         if self.counts_epochs and latest is not None:
-            if warning := warning_for(steps, factor):
+            if warning := batch_size.warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return
         # A plain loop may have computed its steps from the loader's length.
         is_fixed = latest is None or data.activity.fit is not None or not data.roles.length_was_used
-        note = note_on_fixed_steps(steps, factor, can_split)
+        note = batch_size.note_on_fixed_steps(steps, factor, can_split)
         if note and is_fixed and not data.division.wants_split:
             LOG.info("%s", note)
 
     def _follow_plan(self) -> None:
         data = self._data
-        steps = data.division.plan.steps
-        if steps == self._steps:
+        ratio = data.division.plan.steps
+        if ratio == self._ratio:
             return
-        self._steps = steps
-        self._weights = StepWeights(steps, data.machine)
+        self._ratio = ratio
+        self._step_weights = StepWeights(ratio, data.machine)
         self._update_pacer()
         if self._is_shortened:
-            self._update_step_ratio()
+            self._update_batch_factor()
 
     def _update_pacer(self) -> None:
         data = self._data
         members = {*data.division.plans[-1].members, data.machine}
         samples = [n if m in members else 0 for m, n in enumerate(data.division.work().samples)]
-        self._rounds.runner.pacer.follow_ratio(self._steps, samples, data.machine)
+        self._rounds.runner.pacer.follow_ratio(self._ratio, samples, data.machine)
 
     def epoch_ends(self, ended_sweep: OpenSweep) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""
         rounds = self._rounds
         batches = self._batches_per_step
         # A trainer's epochs have whole steps, and a thread of the script must not begin a round.
-        is_uneven = batches > 1 and 0 < self.speed < 1 and not self.last_step
+        is_uneven = batches > 1 and 0 < self.speed < 1 and not self.last_trainer_step
         if not is_uneven or current_thread() is not main_thread():
             self._position.begin_epoch()
             return
@@ -246,14 +251,14 @@ class StepCounter:
         pending = int((1 if ended_sweep.role.prefetches_last_batch else 0) / self.speed)
         length = math.ceil(ended_sweep.batches_of_fastest() / batches)
         ahead = self._position.end_uneven_epoch(length, pending, self.speed)
-        self._weights.take_back(max(0, ahead))
+        self._step_weights.take_back(max(0, ahead))
         if ahead < 0 and not (rounds.state_keeper.run_has_ended or rounds.is_stepping):
             rounds.count_steps_of_faster_machine(-ahead)
 
     @property
     def _batches_per_step(self) -> int:
         """The most frequent number of batches between two steps."""
-        return max(self._batches, key=self._batches.__getitem__, default=1) or 1
+        return max(self._batch_counts, key=self._batch_counts.__getitem__, default=1) or 1
 
     # Round metadata and run state.
 
@@ -283,7 +288,7 @@ class StepCounter:
         steps = H_at(rounds.H, rounds_begun) / 4 + 1.5 * rounds.runner.pacer.late_at(rounds_begun)
         return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
 
-    def _weight(self, samples: int) -> int:
+    def _weight_of_update(self, samples: int) -> int:
         """Returns the weight of this machine's update, given its number of samples.
 
         A slower machine's update is shorter, and also has fewer samples. With non-IID data, both
@@ -297,23 +302,20 @@ class StepCounter:
         # `samples` already grows with the speed. Machine i's weight becomes n_i * speed_i**power,
         # for n_i samples per step: unchanged with shards, and otherwise inverse to its speed.
         power = 1 if data.division.sharded_loaders else -1
-        speeds = [Fraction(steps, max(self._steps)) for steps in self._steps]
-        pairs = [
-            (n * s**power, s)
-            for n, s in zip(data.division.work().samples, speeds, strict=True)
-            if s
-        ]
+        speeds = [Fraction(steps, max(self._ratio)) for steps in self._ratio]
+        machines = zip(data.division.work().samples, speeds, strict=True)
+        pairs = [(n * s**power, s) for n, s in machines if s]
         mean_speed = sum(weight * s for weight, s in pairs) / sum(weight for weight, _ in pairs)
-        worker.drift.stretch = float(mean_speed / speed)
+        worker.drift.set_stretch(float(mean_speed / speed))
         return round(samples * speed ** (power - 1))
 
     def fill_metadata(self, metadata: RoundMetadata) -> RoundMetadata:
         """Returns this machine's round metadata with its weight, and its report for the planner."""
         is_slower = self.speed < 1
-        is_fastest_of_unequal = not is_slower and len(set(self._steps)) > 1
+        is_fastest_of_unequal = not is_slower and len(set(self._ratio)) > 1
         script = metadata.script._replace(
-            lead=2 * max(self._steps) if is_slower else 0,
-            last_step=self.last_step if is_fastest_of_unequal else 0,
+            lead=2 * max(self._ratio) if is_slower else 0,
+            last_step=self.last_trainer_step if is_fastest_of_unequal else 0,
         )
         split = self._split
         report = StepReport() if split is None else split.report(self._steps_alone())
@@ -321,28 +323,25 @@ class StepCounter:
             update = split.take_update_info()
             unread = self._planning.unread_slot(split.parts_per_step)
         else:
-            update = UpdateInfo(self._weight(metadata.update.weight))
+            update = UpdateInfo(self._weight_of_update(metadata.update.weight))
             can_change = self._data.machines > 1 and not self._why_plan_is_fixed()
             unread = tuple(self._unread) if can_change else ()
             seconds = float(f"{self._rounds.runner.pacer.quick_step_seconds:.3g}")
             report = report._replace(plan=self._data.division.plan.number, seconds=seconds)
         self._unread = []
-        report = report._replace(speed=self._speed, unread=unread)
+        report = report._replace(speed=self._speed_option, unread=unread)
         return metadata._replace(update=update, script=script, report=report)
 
     def _steps_alone(self) -> float:
-        """Returns how many steps this machine's command takes alone for each step of the run."""
+        """Returns how many steps this machine's command takes alone for each run step."""
         data = self._data
-        is_fixed = not data.division.sharded_loaders or (
-            data.activity.fit is not None and not self.counts_epochs
-        )
-        if (
-            data.division.splits_steps
-            or is_fixed
-            or not (self.speed and data.division.fractions[data.machine])
-        ):
+        division = data.division
+        trainer_counts_steps = data.activity.fit is not None and not self.counts_epochs
+        if division.splits_steps or not division.sharded_loaders or trainer_counts_steps:
             return 1.0
-        return float(self.speed) / data.division.fractions[data.machine]
+        if not (self.speed and division.fractions[data.machine]):
+            return 1.0
+        return float(self.speed) / division.fractions[data.machine]
 
     def apply_run_state(self) -> None:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""

@@ -338,7 +338,7 @@ class LocalStepping(Stepping):
         if self._reporter is not None:
             self._reporter.is_behind(keeper.steps_behind, trains=not keeper.is_fast_forwarding)
             step_weight = float(keeper.step_counter.scale or 1)
-            last_step = round(keeper.step_counter.last_step * step_weight)
+            last_step = round(keeper.step_counter.last_trainer_step * step_weight)
             self._reporter.stepped(
                 keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
             )
