@@ -18,12 +18,11 @@ separately, and the most advanced model wins when they reconnect; see sync/membe
 from __future__ import annotations
 
 import json
-import math
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.store import Store
@@ -52,8 +51,8 @@ SEARCH_INTERVAL = 0.25
 PROBE_INTERVAL = 1.0
 """Seconds between two probes: `SEARCH_INTERVAL` while no store answers, else `PROBE_INTERVAL`."""
 LISTENER = -1
-"""The listener's rank among the ports, where lower is preferred. A peer port's rank is its
-machine's number."""
+"""The machine number that stands for the listener's port, so that it is preferred to all others."""
+_Answer = Literal["pending", "serves", "declines", "failed"]
 
 
 class Service(NamedTuple):
@@ -75,17 +74,15 @@ class _Probe:
     """Polls one port from a thread, until `close`, to learn whether it serves the run.
 
     Attributes:
-        serves: the last answer; None before the first one, and after a failed call.
-        has_failed: whether the last call has failed.
-        since: the time at which `serves` last changed.
+        answer: the result of the last call; "declines" if the port does not serve the run.
+        since: the time at which `answer` last changed.
     """
 
     def __init__(
         self, store: Store, ask: Callable[[Store], bool], interval: Callable[[], float],
         system: System,
     ) -> None:  # fmt: skip
-        self.serves: bool | None = None
-        self.has_failed = False
+        self.answer: _Answer = "pending"
         self.since = self._answered_at = system.monotonic()
         self._store = store
         self._ask = ask
@@ -97,12 +94,13 @@ class _Probe:
     @property
     def is_lost(self) -> bool:
         """Whether the port has refused the last call, or has not answered for long."""
-        return self.has_failed or self._system.monotonic() - self._answered_at > ANSWER_TIMEOUT
+        is_silent = self._system.monotonic() - self._answered_at > ANSWER_TIMEOUT
+        return self.answer == "failed" or is_silent
 
     @property
     def is_serving(self) -> bool:
         """Whether the port has recently said that it serves the run."""
-        return bool(self.serves) and not self.is_lost
+        return self.answer == "serves" and not self.is_lost
 
     def close(self) -> None:
         self._is_closed.set()
@@ -110,13 +108,12 @@ class _Probe:
     def _run(self) -> None:
         while not self._is_closed.is_set():
             try:
-                serves: bool | None = self._ask(self._store)
+                answer: _Answer = "serves" if self._ask(self._store) else "declines"
                 self._answered_at = self._system.monotonic()
             except (OSError, ConfigError):  # The latter means that another run has the port.
-                serves = None
-            self.has_failed = serves is None
-            if serves != self.serves:
-                self.serves = serves
+                answer = "failed"
+            if answer != self.answer:
+                self.answer = answer
                 self.since = self._system.monotonic()
             self._system.wait(self._is_closed, self._interval())
         self._store.close()
@@ -126,8 +123,8 @@ class Failover:
     """Chooses the port that serves the run for one machine that is not the listener.
 
     The launcher calls `start` before each start of its command, and `close` at its own end. In
-    between, the supervisor sets `may_serve` and calls `update_port`. A background thread makes the
-    decisions, and the store's client follows them by calling `deputy`.
+    between, the supervisor calls `update`. A background thread makes the decisions, and the store's
+    client follows them by calling `deputy`.
 
     Args:
         listener: the listener's HOST:PORT.
@@ -136,13 +133,10 @@ class Failover:
         deputy: the HOST:PORT of the deputy through which this machine starts, if any.
 
     Attributes:
-        may_serve: whether this machine's script takes synchronous steps. Other scripts depend on
-            the contents of the listener's store, so their machines never become deputies.
         addresses: the addresses of this machine's peer port.
     """
 
     def __init__(self, listener: str, port: PeerPort, system: System, deputy: str = "") -> None:
-        self.may_serve = False
         self.addresses = OpenPort()
         self._listener = listener
         self._port = port
@@ -150,9 +144,10 @@ class Failover:
         self._deputy = Deputy(deputy) if deputy else None
         self._registry: Registry | None = None
         self._machine = 0
+        self._may_serve = False
         self._probes: dict[str, _Probe] = {}
         self._moved_at = system.monotonic()
-        self._lost_at = math.inf  # When the current port was found lost; inf while it is not.
+        self._lost_at: float | None = None  # When the current port was found lost, if it is.
         self._is_closed = threading.Event()
 
     def deputy(self) -> Deputy | None:
@@ -174,13 +169,20 @@ class Failover:
         if is_first:
             self._system.start_thread(self._run, "thinwire-failover")
 
-    def update_port(self, is_allowed: bool) -> None:
-        """Opens the peer port to other machines once the run has three, unless it is forbidden."""
+    def update(self, may_serve: bool, may_open: bool) -> None:
+        """Records what the script allows, and opens the peer port once the run has three machines.
+
+        Args:
+            may_serve: whether the script takes synchronous steps. Other scripts depend on the
+                contents of the listener's store, so their machines never become deputies.
+            may_open: whether the script allows a port for other machines.
+        """
+        self._may_serve = may_serve
         if self.is_serving:
             self.addresses = self._port.announce(is_needed=False)
         else:
             is_needed = len({*self._run_registry.seen, self._machine}) > 2
-            self.addresses = self._port.announce(is_needed) if is_allowed else self._port.withdraw()
+            self.addresses = self._port.announce(is_needed) if may_open else self._port.withdraw()
 
     def close(self, has_ended: bool) -> None:
         """Closes the peer port.
@@ -238,61 +240,67 @@ class Failover:
         """Returns the pause between probes. It is short after a move, and during an outage."""
         is_settled = self._system.monotonic() - self._moved_at > ANSWER_TIMEOUT + GIVE_WAY_AFTER
         is_answering = self._run_registry.store.seconds_unheard() < SUSPECT_AFTER - PROBE_INTERVAL
-        is_found = self._lost_at == math.inf and (is_answering or not self.may_serve)
+        is_found = self._lost_at is None and (is_answering or not self._may_serve)
         return PROBE_INTERVAL if is_found and is_settled else SEARCH_INTERVAL
 
     def _decide(self, now: float) -> None:
         """Applies the module's four rules: keeps the current port, moves to another, or serves."""
         registry = self._run_registry
         is_suspect = registry.store.seconds_unheard() > SUSPECT_AFTER or registry.has_other_run
-        if self._deputy is None and not is_suspect:
+        if self._deputy is None and not is_suspect:  # Rule 1: the listener answers.
             self._probe({})
-            self._lost_at = math.inf
+            self._lost_at = None
             return
-        ranks = self._ranks()
+        machines = self._machines_by_port()
+        if (target := self._better_port(machines, is_suspect, now)) is not None:
+            machine = machines[target]
+            self._move_to(None if machine == LISTENER else Deputy(target), machine)
+        elif self._lost_at is not None and self._may_serve:  # Rule 3: no port serves the run.
+            lower_ports = [t for t, m in machines.items() if LISTENER < m < self._machine]
+            are_all_lost = all(t in self._probes and self._probes[t].is_lost for t in lower_ports)
+            if are_all_lost or now - self._lost_at > HEAD_START:
+                self._serve()
+
+    def _better_port(self, machines: dict[str, int], is_suspect: bool, now: float) -> str | None:
+        """Probes the ports, and updates `_lost_at`. Returns the port to move to, if any."""
         current = self._listener if self._deputy is None else self._deputy.target
-        # A deputy that no heartbeat names ranks last.
-        rank = self._machine if self.is_serving else ranks.setdefault(current, timing.MAX_MACHINES)
+        current_machine = self._machine
+        if not self.is_serving:  # A deputy that no heartbeat names is added, as the last choice.
+            current_machine = machines.setdefault(current, timing.MAX_MACHINES)
         is_alone = self.is_serving and not self._has_been_joined()
-        is_searching = is_alone or is_suspect or self._lost_at < math.inf
+        is_searching = is_alone or is_suspect or self._lost_at is not None
         # While the current port works, only it and the ports that are preferred to it are probed.
-        self._probe({target: r for target, r in ranks.items() if is_searching or r <= rank})
-        serving_ports = sorted(
-            (ranks[t], t) for t, probe in self._probes.items() if probe.is_serving
-        )
+        self._probe({t: m for t, m in machines.items() if is_searching or m <= current_machine})
+        serving = sorted((machines[t], t) for t, probe in self._probes.items() if probe.is_serving)
 
         is_lost = not self.is_serving and self._is_lost(self._probes[current])
-        self._lost_at = min(self._lost_at, now) if is_lost else math.inf
-        for other_rank, target in serving_ports:
+        if not is_lost:
+            self._lost_at = None
+        elif self._lost_at is None:
+            self._lost_at = now
+        for machine, target in serving:  # Rules 1, 2 and 4.
             has_waited = now - max(self._moved_at, self._probes[target].since) > GIVE_WAY_AFTER
-            if other_rank < rank or is_lost or (is_alone and has_waited):
-                self._move_to(None if other_rank == LISTENER else Deputy(target), other_rank)
-                return
-        if is_lost and self.may_serve:  # Rule 3: no port serves the run.
-            lower_ports = [target for target, r in ranks.items() if 0 <= r < self._machine]
-            may_get_deputy = any(
-                t not in self._probes or not self._probes[t].is_lost for t in lower_ports
-            )
-            if not may_get_deputy or now - self._lost_at > HEAD_START:
-                self._serve()
+            if machine < current_machine or is_lost or (is_alone and has_waited):
+                return target
+        return None
 
     def _is_lost(self, probe: _Probe) -> bool:
         """Returns whether the port that has served the run so far must be given up."""
-        if probe.serves is False:
+        if probe.answer == "declines":
             return True
         # On a congested link, a new call may take long while the launcher's session still works.
-        timeout = SUSPECT_AFTER + (0.0 if probe.has_failed else ANSWER_TIMEOUT)
+        timeout = SUSPECT_AFTER + (0.0 if probe.answer == "failed" else ANSWER_TIMEOUT)
         return probe.is_lost and self._run_registry.store.seconds_unheard() > timeout
 
-    def _ranks(self) -> dict[str, int]:
-        """Returns the rank of each port that could serve the run, except this machine's own."""
+    def _machines_by_port(self) -> dict[str, int]:
+        """Returns the machine number of each port of another machine that could serve the run."""
         # In descending order, so that the lowest number wins if two machines name the same port.
-        ranks = {
+        machines = {
             seen.heartbeat.peer_port: machine
             for machine, seen in sorted(self._run_registry.seen.items(), key=lambda item: -item[0])
             if HOST_AND_PORT.fullmatch(seen.heartbeat.peer_port) and machine != self._machine
         }
-        return ranks | {self._listener: LISTENER}
+        return machines | {self._listener: LISTENER}
 
     def _has_been_joined(self) -> bool:
         """Returns whether another machine currently sends its heartbeats to this deputy."""
@@ -300,13 +308,13 @@ class Failover:
         peers = [machine for machine in list(registry.seen) if machine != self._machine]
         return any(registry.is_heard_here(machine) for machine in peers)
 
-    def _probe(self, ranks: dict[str, int]) -> None:
+    def _probe(self, machines: dict[str, int]) -> None:
         """Starts and stops probes, so that exactly these ports are probed."""
-        for target in self._probes.keys() - ranks.keys():
+        for target in self._probes.keys() - machines.keys():
             self._probes.pop(target).close()
-        for target, rank in ranks.items():
+        for target, machine in machines.items():
             if target not in self._probes:
-                ask = partial(self._serves_run, rank == LISTENER)
+                ask = partial(self._serves_run, machine == LISTENER)
                 store = self._port.connect(target)
                 self._probes[target] = _Probe(store, ask, self._interval, self._system)
 
@@ -328,12 +336,12 @@ class Failover:
             registry.copy_heartbeats(store, without=self._machine)
             store.create(DEPUTY, json.dumps(Service(registry.seed, self._listener)).encode())
         except (OSError, ConfigError) as error:
-            self._lost_at = math.inf
+            self._lost_at = None
             warn_once("cannot-write", f"this machine cannot stand in for the listener: {error}")
             return
         self._move_to(Deputy(self.addresses.own, is_own=True), self._machine)
 
-    def _move_to(self, deputy: Deputy | None, rank: int) -> None:
+    def _move_to(self, deputy: Deputy | None, machine: int) -> None:
         """Switches this machine to another port's store, and logs the switch.
 
         If this machine was a deputy, it stops serving the run. If the previous port no longer
@@ -341,43 +349,41 @@ class Failover:
 
         Args:
             deputy: the port that serves the run from now on; None for the listener.
-            rank: that port's rank, which names the deputy's machine in the log.
+            machine: the number of that port's machine, for the log.
         """
-        registry = self._run_registry
-        old_deputy = self._deputy
-        lost_machines = []
-        if self._lost_at < math.inf and (
-            old_deputy is None or self._probes[old_deputy.target].is_lost
-        ):
-            heartbeats = ((m, seen.heartbeat) for m, seen in list(registry.seen.items()))
-            lost_machines = [
-                m
-                for m, hb in heartbeats
-                if (hb.peer_port == old_deputy.target if old_deputy else hb.listens)
-            ]
+        lost_machines = self._lost_machines()
         if self.is_serving:
             with suppress(OSError):
                 self._port.store().remove([DEPUTY, RUN])
-        registry.store_moves(lost_machines)
+        self._run_registry.store_moves(lost_machines)
         self._deputy = deputy
         self._moved_at = self._system.monotonic()
-        self._lost_at = math.inf
+        self._lost_at = None
         self._port.remember(self._known_deputies())
         if deputy is None:
             LOG.info("the listener at %s answers again, and serves the run", self._listener)
             return
-        deputy_name = "this machine" if deputy.is_own else f"machine {rank}"
+        deputy_name = "this machine" if deputy.is_own else f"machine {machine}"
         log_warning(
             "unreachable", "the listener at %s does not answer, so %s serves the run until it is "
             "back", self._listener, deputy_name,
         )  # fmt: skip
 
+    def _lost_machines(self) -> list[int]:
+        """Returns the machines that have the current port, if that port no longer answers."""
+        deputy = self._deputy
+        if self._lost_at is None or (deputy and not self._probes[deputy.target].is_lost):
+            return []
+        return [
+            machine
+            for machine, seen in list(self._run_registry.seen.items())
+            if (seen.heartbeat.peer_port == deputy.target if deputy else seen.heartbeat.listens)
+        ]
+
     def _known_deputies(self) -> list[str]:
         """Returns the current deputy and the ports that could replace it; [] without a deputy."""
         if self._deputy is None:
             return []
-        ranks = self._ranks()
-        fallbacks = sorted(
-            ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__
-        )
-        return [self._deputy.target, *fallbacks]
+        machines = self._machines_by_port()
+        fallbacks = machines.keys() - {self._listener, self._deputy.target}
+        return [self._deputy.target, *sorted(fallbacks, key=machines.__getitem__)]

@@ -246,8 +246,8 @@ class Supervisor:
         failover = self._failover
         if failover is None:
             return
-        failover.may_serve = self._status.taken > 0 and self._channel.has(SYNCHRONOUS)
-        failover.update_port(is_allowed=not self._channel.has(NO_PEER_PORT))
+        may_serve = self._status.taken > 0 and self._channel.has(SYNCHRONOUS)
+        failover.update(may_serve, may_open=not self._channel.has(NO_PEER_PORT))
         if failover.addresses.announced != self._heartbeat.peer_port:
             self._heartbeat = replace(self._heartbeat, peer_port=failover.addresses.announced)
 
