@@ -210,7 +210,7 @@ class Overview:
 
     def remarks(self) -> Iterator[str]:
         """Yields the notes below the table, such as stop reasons, errors and outlier losses."""
-        from thinwire.cli.join.heartbeat import find_outliers, format_outlier_warning
+        from thinwire.cli.join.peer_log import find_outliers, format_outlier_warning
 
         if exchange := next(filter(None, map(self.exchange_of, self.heartbeats)), None):
             yield str(exchange)
@@ -255,7 +255,8 @@ class Overview:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the status as plain data, with null for unknown values."""
-        from thinwire.cli.join.heartbeat import Heartbeat, find_outliers
+        from thinwire.cli.join.heartbeat import Heartbeat
+        from thinwire.cli.join.peer_log import find_outliers
 
         front, far, machines = self.front or Heartbeat(), find_outliers(self.heartbeats), []
         for machine in range(self.machines):

@@ -6,15 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from thinwire.cli.join.heartbeat import (
-    LIMIT,
-    MAX_REASON,
-    Heartbeat,
-    Point,
-    find_outliers,
-    finisher,
-    read_history,
-)
+from thinwire.cli.join.heartbeat import LIMIT, MAX_REASON, Heartbeat
+from thinwire.cli.join.history import Point, read_history
+from thinwire.cli.join.peer_log import find_outliers
+from thinwire.cli.join.registry import finisher
 from thinwire.cli.overview import Overview
 
 JSON = st.recursive(

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.history import HISTORY_LIMIT, read_events, read_history
 from thinwire.cli.join.meter import MAX_HISTORY_POINTS, History, Meter, event_between
 from thinwire.coordination.machine.channel import Status
 

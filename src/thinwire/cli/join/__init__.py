@@ -25,11 +25,11 @@ tests/integration/simulator can run them, too:
     shutdown.py     ends the command after `thinwire stop`, or when the run has finished without it
     hangs.py        distinguishes a hung script from a script that is evaluating or waiting
     resize.py       continues a stopped run with another number of machines
-    peer_log.py     logs what has happened to the other machines
+    peer_log.py     logs what has happened to the other machines, and finds outlying losses
     port_keeper.py  keeps a listener's port open for as long as other machines need it
     failover.py     finds another port to serve the run while the listener does not answer
     registry.py     reads and writes the heartbeats in the run's store
-    heartbeat.py    the heartbeat format, and conclusions drawn from all machines' heartbeats
+    heartbeat.py    the heartbeat format; history.py has the format of a machine's history
     meter.py        turns the script's counters into speed, loss and waiting time
     host.py         the interfaces through which these modules use the operating system
 

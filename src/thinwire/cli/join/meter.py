@@ -16,7 +16,8 @@ from statistics import fmean
 from typing import NamedTuple
 
 from thinwire.base.text import one_line
-from thinwire.cli.join.heartbeat import ENDED, RECENT, Event, Heartbeat, Point
+from thinwire.cli.join.heartbeat import ENDED, RECENT, Heartbeat
+from thinwire.cli.join.history import Event, Point
 from thinwire.coordination.machine.channel import Status
 
 WINDOW_SECONDS = 60.0

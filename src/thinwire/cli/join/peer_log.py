@@ -1,13 +1,16 @@
-"""Logs the failures, stops and outlying losses that the other machines' heartbeats report."""
+"""Finds and logs the failures, stops and outlying losses in the machines' heartbeats."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.base.warning import log_warning
 from thinwire.cli.join.experiment import REASON_TO_FOLLOW, REASON_TO_REPLACE
-from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat, find_outliers, format_outlier_warning
+from thinwire.cli.join.heartbeat import BY_REQUEST, RECENT, Heartbeat
+
+OUTLIER_FACTOR = 1.3
+"""A machine's recent losses are far from another's if they are all higher by this factor."""
 
 
 class _Stop(NamedTuple):
@@ -81,3 +84,49 @@ def _advice_for(heartbeat: Heartbeat) -> str:
 
 def _was_started_over_ssh(heartbeat: Heartbeat) -> bool:
     return bool(heartbeat.name)  # Only `--hosts` names its machines.
+
+
+def find_outliers(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
+    """Returns the machines whose loss stays far from the losses of most other machines.
+
+    With only two machines, the machine with the higher loss is the outlier.
+    """
+    states = {heartbeat.state for heartbeat in heartbeats.values()}
+    state = "training" if "training" in states else "finished"
+    losses = {
+        machine: heartbeat.losses
+        for machine, heartbeat in heartbeats.items()
+        # A machine without a share of the samples only has losses from an earlier model.
+        if heartbeat.state == state and len(heartbeat.losses) >= RECENT and heartbeat.share != 0
+    }
+
+    def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
+        gap = min(high) - max(low)
+        noise = max(low) - min(low)
+        return gap > max((OUTLIER_FACTOR - 1) * abs(max(low)), noise)
+
+    def is_far(machine: int) -> bool:
+        machine_losses = losses[machine]
+        peer_losses = [values for m, values in losses.items() if m != machine]
+        above = sum(is_above(machine_losses, peer) for peer in peer_losses)
+        below = sum(is_above(peer, machine_losses) for peer in peer_losses)
+        is_above_most = 2 * above > len(peer_losses)
+        is_below_all = len(peer_losses) > 1 and below == len(peer_losses)
+        return is_above_most or is_below_all
+
+    return [machine for machine in sorted(losses) if is_far(machine)]
+
+
+def format_outlier_warning(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
+    """Returns the warning text for a machine that `find_outliers` has found."""
+    outlier = heartbeats[machine]
+    peer_losses = sorted(
+        peer.losses[-1]
+        for m, peer in heartbeats.items()
+        if m != machine and peer.state == outlier.state and peer.losses
+    )
+    return (
+        f"the loss of machine {machine} stays far from the others': {outlier.losses[-1]:.4g} "
+        f"against {peer_losses[len(peer_losses) // 2]:.4g}. Check its data, its labels and its "
+        "command"
+    )

@@ -30,7 +30,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,15 +41,8 @@ from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
-from thinwire.cli.join.heartbeat import (
-    ENDED,
-    Event,
-    Heartbeat,
-    Point,
-    finisher,
-    read_events,
-    read_history,
-)
+from thinwire.cli.join.heartbeat import ENDED, Heartbeat
+from thinwire.cli.join.history import Event, Point, read_events, read_history
 from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG, OWN_LOOP
 from thinwire.errors import ConfigError
 
@@ -748,3 +741,23 @@ def _names_for_machine(names: Iterable[str], machine: int) -> list[_StoredName]:
 
 def _newest(names: Iterable[str], N: int) -> dict[int, _StoredName]:
     return {machine: stored for machine, stored in sorted(_parse_names(names)) if machine < N}
+
+
+def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
+    """Returns a machine that has finished the run; None if the run is not done.
+
+    A machine with less data may finish while others continue, so only a machine that finished near
+    the highest step counts. The tolerance allows for step counts that differ by rounding.
+
+    Args:
+        heartbeats: the heartbeats of all machines.
+        has_trained: whether the store has a model. This is needed because a launcher may not see
+            its script's steps.
+    """
+    highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
+    for machine, heartbeat in sorted(heartbeats.items()):
+        is_within_tolerance = heartbeat.step + 1 >= 0.99 * highest_step
+        is_near_end = is_within_tolerance and (heartbeat.step > 0 or not highest_step)
+        if heartbeat.state == "finished" and is_near_end and (highest_step or has_trained):
+            return machine
+    return None

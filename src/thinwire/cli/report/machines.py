@@ -11,7 +11,8 @@ from typing import Any
 
 from thinwire.base.text import for_html
 from thinwire.base.units import format_size
-from thinwire.cli.join.heartbeat import Event, Heartbeat, Point
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.history import Event, Point
 from thinwire.cli.overview import Overview
 from thinwire.cli.report.figures import INK, Panel, style, svg
 from thinwire.cli.report.page import document, notes_box, swatch
