@@ -302,6 +302,12 @@ class Registry:
         """Returns the seed of the run in the store; None if there is none."""
         return self.call(self.stored_seed, timeout)
 
+    def reader_of_any_size(self) -> Registry:
+        """Returns a new registry of the stored run, of any size; its seed is 0 without a run."""
+        reader = Registry(self.store, None, self.system)
+        reader.seed = reader.find() or 0
+        return reader
+
     def stored_seed(self) -> int | None:
         """Like `find`, but with a single try. Both adopt the run's `N`, `numbering` and `data`.
 

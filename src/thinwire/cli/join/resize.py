@@ -35,8 +35,7 @@ def settle_size(registry: Registry, decides: bool, is_stopped: bool = False) -> 
     try:
         registry.find()
     except OtherSize:
-        old = Registry(registry.store, None, registry.system)  # It accepts any size.
-        old.seed = old.find() or 0
+        old = registry.reader_of_any_size()
         changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
         if (old.N != registry.N or changes_kind) and _can_resize(old, changes_kind, is_stopped):
             if decides:

@@ -2,6 +2,7 @@
 
 A run that must be replaced raises `NewExperiment`, on which machine.py moves it aside.
 Most changes are judged only at the script's first step; see experiment.py.
+Here `registry` expects the run that the options describe, and `run` reads the one that is stored.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ def check_stored_run(options: JoinOptions, registry: Registry, host: Host) -> No
     _check_size(options, registry, host)
     run = _stored_run(registry)
     _check_changes(options, run, host)
-    if not _may_still_train(options, run):
+    if not _unended_machines(options, run):
         start_over_if_due(options, registry, host)
 
 
 def start_over_if_due(options: JoinOptions, registry: Registry, host: Host) -> None:
-    """Leaves a run with synchronous steps, unless the user or another machine continues it.
+    """Replaces a run with synchronous steps, unless the user or another machine continues it.
 
     Otherwise the script would pass through its earlier steps with the run's latest weights, and
     all that it remembers of them, such as its best score, would be false. A machine that has
@@ -66,24 +67,28 @@ def start_over_if_due(options: JoinOptions, registry: Registry, host: Host) -> N
     has_trained = any(seen.heartbeat.command for seen in run.seen.values())
     if not has_trained or run.call(run.always_continues):
         return
-    if others := _may_still_train(options, run):
+    if others := _unended_machines(options, run):
         LOG.info("waiting to see whether machines %s still train the earlier run", others)
         if remaining_trainers(run):
             return
     last = run.seen[options.machine].heartbeat if options.machine in run.seen else Heartbeat()
     if change := describe_change(options, run, host, options.machine, last):
         raise NewExperiment(run.seed, change)
-    has_finished = run.call(run.finisher) is not None
-    raise StartOver(run.seed, None if has_finished else run.call(run.step_of_state))
+    raise StartOver(run.seed, None if _has_finished(run) else run.call(run.step_of_state))
 
 
-def _may_still_train(options: JoinOptions, run: Registry) -> list[int]:
-    """Returns the other machines that have not recorded their end. Hosts end with their command."""
+def _unended_machines(options: JoinOptions, run: Registry) -> list[int]:
+    """Returns the other machines that have not recorded their end. `--hosts` ends them all."""
     running = (machine for machine, seen in run.seen.items() if seen.heartbeat.state not in ENDED)
     return [] if options.has_hosts else sorted(set(running) - {options.machine})
 
 
+def _has_finished(run: Registry) -> bool:
+    return run.call(run.finisher) is not None
+
+
 def _check_size(options: JoinOptions, registry: Registry, host: Host) -> None:
+    """Resizes or replaces a stored run of another size; raises `OtherSize` if it can do neither."""
     try:
         decides = options.listen is not None or options.machine == 0
         settle_size(registry, decides, is_stopped=options.has_hosts)
@@ -91,19 +96,17 @@ def _check_size(options: JoinOptions, registry: Registry, host: Host) -> None:
         # A run that cannot be resized is replaced if it is of another kind, or has finished.
         run = _stored_run(registry)
         is_other_kind = (run.numbering, run.data) != (registry.numbering, registry.data)
-        if _own_heartbeats(options, run, host) and (
-            is_other_kind or run.call(run.finisher) is not None
-        ):
+        if _last_own_heartbeats(options, run, host) and (is_other_kind or _has_finished(run)):
             replace_if_unused(options, run)
         raise
 
 
 def _check_changes(options: JoinOptions, run: Registry, host: Host) -> None:
-    has_finished = bool(run.seed) and run.call(run.finisher) is not None
-    for machine, last in _own_heartbeats(options, run, host).items():
-        # A change is usually judged at the script's first step, but some are due now. A sidecar
-        # (the launcher of `thinwire.connect`) cannot restart its command later, and a rerun
-        # notebook cell should retrain.
+    """Replaces the stored run for the changes that cannot wait for the script's first step."""
+    has_finished = bool(run.seed) and _has_finished(run)
+    for machine, last in _last_own_heartbeats(options, run, host).items():
+        # A sidecar (the launcher of `thinwire.connect`) cannot restart its command later, and a
+        # rerun notebook cell should retrain.
         is_due = options.is_sidecar or (has_finished and last.state == "finished")
         if options.has_hosts and not is_due:  # This saves all hosts a second start.
             is_due = lacks_checkpoint(run.call(partial(run.stored_inputs, machine)))
@@ -115,13 +118,12 @@ def _check_changes(options: JoinOptions, run: Registry, host: Host) -> None:
 
 def _stored_run(registry: Registry) -> Registry:
     """Returns a polled registry of the stored run, of any size; its seed is 0 without a run."""
-    run = Registry(registry.store, None, registry.system)
-    run.seed = run.find() or 0
+    run = registry.reader_of_any_size()
     run.call(run.poll)
     return run
 
 
-def _own_heartbeats(options: JoinOptions, run: Registry, host: Host) -> dict[int, Heartbeat]:
+def _last_own_heartbeats(options: JoinOptions, run: Registry, host: Host) -> dict[int, Heartbeat]:
     """Returns this machine's last heartbeats in `run`; none if it may not replace that run."""
     if run.numbering == "user" or not options.may_replace_run:
         return {}
