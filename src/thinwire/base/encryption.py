@@ -15,7 +15,6 @@ new tag is needed. FORMAT.md in `algorithm/serialization/` defines every byte.
 from __future__ import annotations
 
 import hmac
-import importlib.util
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -81,10 +80,6 @@ class SharedKey:
         name: str = "the shared key",
         random: Callable[[int], bytes] = os.urandom,
     ) -> None:
-        if importlib.util.find_spec("cryptography") is None:
-            raise ConfigError(
-                'encryption needs cryptography, which is missing: pip install "cryptography>=47"'
-            )
         self.name, self.random = name, random
         self.secret = secret
         self._of_places = self.derive(b"thinwire place")

@@ -32,15 +32,6 @@ from thinwire.coordination.machine.file_kinds import KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import HOST_AND_PORT, SCHEME, Address
 
-Place = Annotated[
-    str,
-    typer.Argument(
-        metavar="PLACE",
-        envvar=VARIABLE,
-        help="The run's folder, its bucket's URL, or its listener's HOST:PORT. An invitation also "
-        "works, but is safer in the environment variable.",
-    ),
-]
 PlaceOrHere = Annotated[
     str | None,
     typer.Argument(

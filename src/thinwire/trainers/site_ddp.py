@@ -105,8 +105,7 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
 
     def _make_reducer(self, trains: list[bool], arguments: dict[str, Any]) -> None:
         frozen = [p for p, on in zip(self._params, trains, strict=True) if on > p.requires_grad]
-        # Before 2.6 torch always broadcasts.
-        arguments |= {"init_sync": False} if "init_sync" in SIGNATURE.parameters else {}
+        arguments["init_sync"] = False
         buffers, syncs = arguments.pop("broadcast_buffers", True) is not False, self._syncs
         for p in frozen:
             p.requires_grad_(True)

@@ -7,7 +7,6 @@ tensors that differ cross the link.
 from __future__ import annotations
 
 import copy
-import inspect
 import os
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -50,9 +49,7 @@ def skip_broadcast(accelerator: Any) -> None:
 
 def without_broadcast(handler: Any) -> Any:
     """Returns a copy of an Accelerator's handler for DDP that leaves out the first broadcast."""
-    # Before 2.6 torch cannot.
-    known = inspect.signature(nn.parallel.DistributedDataParallel.__init__).parameters
-    if "init_sync" not in known or not broadcasts(handler):
+    if not broadcasts(handler):
         return handler
     usual, own = type(handler), copy.copy(handler)
 

@@ -31,11 +31,8 @@ INCOMING = ".thinwire-incoming"
 
 def digest_of(file: Path) -> str:
     """Returns a hash of a file's content; "" if it cannot be read."""
-    hasher = hashlib.sha256()
     with suppress(OSError), file.open("rb") as stream:
-        while data := stream.read(1 << 20):
-            hasher.update(data)
-        return hasher.hexdigest()
+        return hashlib.file_digest(stream, "sha256").hexdigest()
     return ""
 
 

@@ -68,10 +68,10 @@ def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     return {shard.data_ptr() for shard in map(local, tensors) if is_plain(shard)}
 
 
-def sample_elements(tensor: Tensor) -> Tensor:
-    """Returns a copy of the elements that a checksum covers."""
+def sample_elements(tensor: Tensor, entries: int = ENTRIES) -> Tensor:
+    """Returns a copy of about so many elements, evenly spaced."""
     # An odd stride avoids sampling only one column.
-    return tensor.detach().reshape(-1)[:: tensor.numel() // ENTRIES | 1].clone()
+    return tensor.detach().reshape(-1)[:: tensor.numel() // entries | 1].clone()
 
 
 def on_host(samples: Iterable[Tensor]) -> list[Tensor]:

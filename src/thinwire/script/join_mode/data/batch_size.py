@@ -29,16 +29,15 @@ def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
     return sum(work) / max(work)
 
 
-def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
+def note_on_fixed_steps(steps: int, factor: float) -> str:
     """Returns the log message for a run that counts steps, not epochs; "" if it needs none."""
     if factor < MIN_FACTOR:
         return ""
-    split_option = "with --batch split, or " if can_split else ""
     return (
         "this run has a fixed number of steps, as with max_steps, and each machine takes all "
-        f"{steps:,}. It ends sooner than on one machine only {split_option}if you have divided "
-        f"the batch size or the steps by {factor:.3g}. A forecast compares the times for the same "
-        "samples"
+        f"{steps:,}. It ends sooner than on one machine only if its steps are split, or if you "
+        f"have divided the batch size or the steps by {factor:.3g}. A forecast compares the times "
+        "for the same samples"
     )
 
 

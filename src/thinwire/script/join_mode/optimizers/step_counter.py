@@ -208,16 +208,13 @@ class StepCounter:
         if not is_sharded or self.speed != 1 or data.division.splits_steps:
             return
         factor = batch_size.batch_factor(data.division.work().samples, self._ratio)
-        may_split = not data.division.wants_split and len(set(data.division.shapes())) == 1
-        role = None if latest is None else latest.role
-        can_split = may_split and data.choice.cut_for(role).unit != "batch"
         if self.counts_epochs and latest is not None:
             if warning := batch_size.warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return
         # A plain loop may have computed its steps from the loader's length.
         is_fixed = latest is None or data.activity.fit is not None or not data.roles.length_was_used
-        note = batch_size.note_on_fixed_steps(steps, factor, can_split)
+        note = batch_size.note_on_fixed_steps(steps, factor)
         if note and is_fixed and not data.division.wants_split:
             LOG.info("%s", note)
 

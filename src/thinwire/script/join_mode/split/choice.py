@@ -26,7 +26,7 @@ from thinwire.script.join_mode.split.cuts import (
     choose_cut,
     for_one_machine,
 )
-from thinwire.script.join_mode.split.log import SplitLog
+from thinwire.script.join_mode.split.log import AT_MODEL, SEES_PARTS, SplitLog
 from thinwire.script.join_mode.split.modules import Modules, inspect_modules
 from thinwire.script.join_mode.split.other_parts import OtherParts
 from thinwire.script.join_mode.split.policy import Loop, Loops, SplitPolicy
@@ -175,7 +175,7 @@ class SplitChoice:
         if self._has_captured_pass:
             cut = Cut("batch", reason=CAPTURED_PASS)
         elif role is None:
-            model_cut = self._at_model.cut if policy.can_split_at_model else None
+            model_cut = self._at_model.checks.cut if policy.can_split_at_model else None
             cut = model_cut or Cut("batch", reason=NO_LOADER)
         else:
             loop = self._loops.of(role, is_final)
@@ -224,7 +224,7 @@ class SplitChoice:
         elif cut.reason:
             self._leave_to_one_machine(cut.reason)
         elif self.split is not NO_SPLIT:
-            self._log.split(cut, sees_parts=self._policy.accepts_parts)
+            self._log.split(cut, cut.in_words + (SEES_PARTS if self._policy.accepts_parts else ""))
 
     # The first step.
 
@@ -242,15 +242,15 @@ class SplitChoice:
                 have seen other samples, and must still come to the same choice.
         """
         self.follow(self._loader_cut)  # The run may have turned out to take local steps.
-        at_model = self._at_model
-        has_refusal = self.splits_at_model and at_model.cut is None
-        if reason := of_any_rank((at_model.refusal or NO_MODEL_WITH_ROWS) if has_refusal else ""):
+        checks = self._at_model.checks
+        has_refusal = self.splits_at_model and checks.cut is None
+        if reason := of_any_rank((checks.refusal or NO_MODEL_WITH_ROWS) if has_refusal else ""):
             self._cannot_split_at_model(reason)
-        elif self.splits_at_model and at_model.cut is not None:
-            self._step_sampler.use_cut(at_model.cut)
-            self._log.split_at_model(at_model.cut)
+        elif self.splits_at_model and checks.cut is not None:
+            self._step_sampler.use_cut(checks.cut)
+            self._log.split(checks.cut, AT_MODEL.format(checks.cut.items))
         if not self.splits_at_model:
-            at_model.stop()
+            self._at_model.stop()
 
     def gains_little(self, cause: str) -> None:
         """Logs why the split at the model is slow."""

@@ -21,8 +21,8 @@ NOT_SPLIT = (
     "Start a new run with %s, which gives each machine its own batches"
 )
 AT_MODEL = (
-    "the machines split the %d rows of each call of the model. The rest of the script gets whole "
-    "batches, as on one machine"
+    "the {} rows of each call of the model. The rest of the script gets whole batches, as on one "
+    "machine"
 )
 SEES_PARTS = ". The script's own counts of samples and hits cover only this machine's part"
 USE_LOADER_SPLIT = (
@@ -38,17 +38,11 @@ class SplitLog:
         self._logged_cuts: set[Cut] = set()
         self._has_explained_whole_steps = False
 
-    def split(self, cut: Cut, sees_parts: bool) -> None:
-        """Logs that the loader or a library divides each step."""
+    def split(self, cut: Cut, way: str) -> None:
+        """Logs how each step is divided, unless this cut was logged before."""
         if cut not in self._logged_cuts and is_first_rank():
             self._logged_cuts.add(cut)
-            routine("the machines split %s%s", cut.in_words, SEES_PARTS if sees_parts else "")
-
-    def split_at_model(self, cut: Cut) -> None:
-        """Logs that the model's calls are divided."""
-        if cut not in self._logged_cuts and is_first_rank():
-            self._logged_cuts.add(cut)
-            routine(AT_MODEL, cut.items)
+            routine("the machines split %s", way)
 
     def gains_little(self, cause: str, could_cut_loader: bool) -> None:
         """Logs why the split at the model is slow."""

@@ -331,7 +331,7 @@ class StepSplitter:
         """The time from the training's first part to its first gradient, without the checks."""
         training = self._training
         seconds = training.first_gradient_at - training.began_at
-        return max(0.0, seconds - self._at_model.seconds_of_checks)
+        return max(0.0, seconds - self._at_model.checks.seconds)
 
     def total(self) -> StepTotal:
         """Returns the sum of this machine's parts of the current step, so far."""

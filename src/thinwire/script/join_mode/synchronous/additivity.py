@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from thinwire.base.private_apis.torch import untransformed
 from thinwire.local_steps.worker.held import params_of
+from thinwire.script.checks.weights import sample_elements
 from thinwire.script.join_mode.synchronous.gradients import GradientMarks
 from thinwire.sync.reducer.checksums import is_dense
 from thinwire.sync.state.drift import sample_of
@@ -177,7 +178,4 @@ def has_gradient(optimizer: Optimizer) -> bool:
 
 
 def _sample(gradient: Tensor) -> Tensor:
-    # An odd stride is never 0, and does not stay in one column of a matrix of even width.
-    stride = (gradient.numel() // SAMPLED_ELEMENTS) | 1
-    elements = gradient.detach().reshape(-1)[::stride]
-    return elements.to(torch.float32, copy=True)
+    return sample_elements(gradient, SAMPLED_ELEMENTS).float()

@@ -56,11 +56,7 @@ def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
 
 def tensors_of(batch: Any) -> list[Tensor]:
     """Returns the plain tensors of a batch that have at least one dimension."""
-    values = batch.values() if type(batch) is dict else batch
-    # Most batches are a few tensors in a list or a dict, and this runs in every step.
-    is_flat = type(batch) in (list, tuple, dict) and {*map(type, values)} == {Tensor}
-    candidates = islice(values if is_flat else _fields(batch), MAX_FIELDS)
-    fields = [field for field in candidates if type(field) is Tensor]
+    fields = [field for field in islice(_fields(batch), MAX_FIELDS) if type(field) is Tensor]
     return [t for t in fields if t.layout == torch.strided and not t.is_nested and t.dim()]
 
 

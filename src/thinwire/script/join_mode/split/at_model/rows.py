@@ -107,8 +107,7 @@ class Arguments:
 
 
 def _tensors_in(leaves: Sequence[Any]) -> list[Tensor]:
-    nested = (flatten(leaf)[0] if isinstance(leaf, list | tuple) else [leaf] for leaf in leaves)
-    return [each for values in nested for each in values if isinstance(each, Tensor)]
+    return [each for leaf in leaves for each in flatten(leaf)[0] if isinstance(each, Tensor)]
 
 
 def _rows_of(argument: Any) -> int:

@@ -86,6 +86,7 @@ class ModelSplit(Split):
         is_trial: whether `thinwire plan` times this machine's rows.
 
     Attributes:
+        checks: knows which calls can be split.
         costs: measures what keeps this way from gaining.
     """
 
@@ -98,7 +99,7 @@ class ModelSplit(Split):
         is_trial: bool,
     ) -> None:
         self._is_chosen = False
-        self._checks = CallChecks()
+        self.checks = CallChecks()
         self._step_sampler = step_sampler
         self._activity = activity
         self._whole_steps = whole_steps
@@ -118,21 +119,6 @@ class ModelSplit(Split):
         self._end_of_heap = linux.end_of_heap()
 
     # The choice.
-
-    @property
-    def cut(self) -> Cut | None:
-        """How the first call that can be split is divided; None if there is none."""
-        return self._checks.cut
-
-    @property
-    def refusal(self) -> str:
-        """Why the first call that cannot be split is whole; "" if there is none."""
-        return self._checks.refusal
-
-    @property
-    def seconds_of_checks(self) -> float:
-        """The time that the checks of all calls have taken."""
-        return self._checks.seconds
 
     def watch(self, models: Iterable[nn.Module], count_steps: Callable[[], int]) -> None:
         """Watches the models of a new optimizer. `count_steps` returns the script's steps."""
@@ -172,7 +158,7 @@ class ModelSplit(Split):
             return call(*args, **kwargs)
         arguments = Arguments(args, kwargs)
         with self._peers.inside_call():
-            if (layout := self._checks.layout_of(module, call, arguments)) is not None:
+            if (layout := self.checks.layout_of(module, call, arguments)) is not None:
                 if (shares := self._shares_of(arguments)) is None:
                     return call(*args, **kwargs)
                 if module not in self._irregular:
@@ -206,7 +192,7 @@ class ModelSplit(Split):
     def _shares_of(self, arguments: Arguments) -> Shares | None:
         """Returns each machine's rows of a call; None if this machine computes all of them."""
         sampler = self._step_sampler
-        cut = self._checks.cut
+        cut = self.checks.cut
         if cut is None or not sampler.plans or self._activity.has_new_optimizer:
             return None
         calls = self._calls = self._calls or self._begin_step(cut)
@@ -253,7 +239,7 @@ class ModelSplit(Split):
     def gradient_is_read(self) -> None:
         """Runs when the script gets a gradient of its weights, which no exchange has completed."""
         if self._is_chosen and not (self._peers.depth or in_backward()):
-            self._checks.refuse_all(READS_GRADIENT)
+            self.checks.refuse_all(READS_GRADIENT)
             if self._calls is not None and self._calls.split:
                 warn_once("inexact-split", f"one step was inexact, since {READS_GRADIENT}")
 
@@ -270,12 +256,12 @@ class ModelSplit(Split):
         return has_split and not self._notes.traffic.has_other_batch
 
     def parts_of(self, step: Step) -> Sequence[StepPart]:
-        cut = self._checks.cut
+        cut = self.checks.cut
         return [self._part or StepPart(1.0, cut.items if cut else 1)]
 
     def complete_mean(self, counted: Sequence[int], params: Sequence[Tensor], scale: float) -> bool:
         calls = self._calls
-        cut = self._checks.cut
+        cut = self.checks.cut
         if calls is None or cut is None:
             return False
         active = {*calls.plan.active_machines}
@@ -290,8 +276,8 @@ class ModelSplit(Split):
         return True
 
     def why_unequal(self, losses: Sequence[float]) -> str:
-        if self.refusal == READS_GRADIENT:
-            return self.refusal
+        if self.checks.refusal == READS_GRADIENT:
+            return self.checks.refusal
         if not self._have_same_inputs:
             return ""
         differ = bool(losses) and max(losses) - min(losses) > LOSS_TOLERANCE * max(map(abs, losses))
