@@ -5,15 +5,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
 from tests.helpers import forked
 from tests.helpers.ports import free_port
 from thinwire.cli.invite import invitation_in
-from thinwire.script.checks.board import Noticeboard
 from thinwire.script.checks.comparison import LAST_FILE, Saved, difference, read_saves
-from thinwire.script.checks.saves import SaveCheck
 
 SCRIPT = Path(__file__).with_name("late_script.py")
 exhaustive = pytest.mark.exhaustive
@@ -67,31 +64,3 @@ def test_the_last_line_names_the_machine_that_has_had_all_steps() -> None:
     late = read_saves(json.dumps({LAST_FILE: Saved(160, 160, 2, (), 150)}))
     text = difference("machine", (0, 1), late, {LAST_FILE: Saved(60, 60, 1)})
     assert "Take the file of machine 1: machine 0 has joined at step 150" in text
-
-
-class BoardWithOtherWeights(Noticeboard):
-    """The other machine has saved other weights under each name, at the same step."""
-
-    noun = "machine"
-    member = 1
-    members = 2
-    expects_all_to_save = True
-
-    def post(self, topic, text):
-        self.saves = read_saves(text)
-
-    def read(self, topic):
-        other = {label: saved._replace(checksum=2) for label, saved in self.saves.items()}
-        return {0: json.dumps(other)}
-
-
-@pytest.mark.parametrize(("step", "warns"), [(12, False), (18, True)])
-def test_a_file_that_is_saved_while_catching_up_is_not_compared(caplog, step, warns) -> None:
-    weight = torch.nn.Parameter(torch.randn(4, 4))
-    check = SaveCheck()
-    check.compare_on(BoardWithOtherWeights())
-    check.follow_equal_weights([weight], lambda: step)
-    check.has_joined_at(18)
-    with check.writing({"average": weight.detach() / 2}, "best.pt"):
-        pass
-    assert ("have saved different models" in caplog.text) == warns

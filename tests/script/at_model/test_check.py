@@ -166,10 +166,14 @@ def test_an_integer_is_a_constant_or_a_count(scalar, kind):
 
 def test_the_cache_of_a_language_model_has_rows():
     hf = pytest.importorskip("transformers")
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "vocab_size": 32}
-    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
-    model = hf.MistralForCausalLM(hf.MistralConfig(**sizes, **heads, sliding_window=8))
-    kinds = check_call(model, model, Arguments((torch.randint(32, (8, 5)),), {})).kinds
+    config = hf.MistralConfig(num_hidden_layers=1, sliding_window=8)
+
+    def caching(model, h, y):
+        cache = hf.DynamicCache(config=config)
+        cache.update(h[:, None, None], h[:, None, None].sin(), 0)
+        return h, cache
+
+    kinds = kinds_of(Model(caching))
     assert (kinds.count(Kind.ROWS), {*kinds}) == (3, {Kind.ROWS, Kind.SAME})
 
 
