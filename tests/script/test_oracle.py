@@ -97,9 +97,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     assert_one_training(script_of(seed), machines, monkeypatch)
 
 
-@pytest.mark.in_ci(
-    "script0", "script2", "script4", "script5", "script8", "script9", "script10", "script11"
-)
+@pytest.mark.in_ci("script0", "script4", "script5", "script8", "script9", "script10")
 @pytest.mark.parametrize(
     "script",
     [
@@ -178,7 +176,7 @@ def test_a_machine_that_trains_otherwise_is_refused(change, options, machines, m
     assert distances_to_one_machine(command, "machine-0") == [0], logs
 
 
-@pytest.mark.in_ci("with the optimizer", "between phases", "weights only")
+@pytest.mark.in_ci("with the optimizer", "weights only")
 @pytest.mark.parametrize("checkpoint", CHECKPOINTS)
 def test_a_run_that_is_interrupted_in_its_second_phase_continues(checkpoint, machines, monkeypatch):  # noqa: F811
     command = *forked.script(), "train.py"

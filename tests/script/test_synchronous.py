@@ -138,7 +138,7 @@ def test_a_slow_link_gets_the_bits_that_the_job_has_earned_and_the_user_sees_the
         assert re.search(widths, Path("report.html").read_text())
 
 
-@pytest.mark.in_ci("lbfgs", "manual")
+@pytest.mark.in_ci("manual")
 @pytest.mark.parametrize("style", ["lbfgs", "manual", "in_backward"])
 def test_a_script_that_needs_local_steps_trains_on_one_machine(run, style) -> None:
     Path("train.py").write_text(SCRIPT.with_name("regression_script.py").read_text())

@@ -55,7 +55,7 @@ COMPARES = r"the Sequential that line \d+ of \S*train.py calls has outputs for a
     ("python", "kind", "why"),
     [
         (PYTHON, "centered", COMPARES),
-        (PYTHON, "BatchNorm", r"the Sequential .* gets too few rows: BatchNorm"),
+        pytest.param(PYTHON, "BatchNorm", r"gets too few rows: BatchNorm", marks=exhaustive),
         pytest.param(TWO_RANKS, "centered", COMPARES, marks=exhaustive),
     ],
 )

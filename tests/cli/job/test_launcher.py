@@ -113,6 +113,7 @@ def trained_models(lan) -> list[torch.Tensor]:
     return models
 
 
+@pytest.mark.in_ci("qsparse_async", "qprsgd_ring")
 @pytest.mark.parametrize("preset", PAPERS)
 def test_a_method_of_the_papers_trains_on_three_machines(lan, preset) -> None:
     output = ended(lan.start(*RUN, "--preset", preset, "forked-python", "train.py"))

@@ -95,7 +95,7 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
     assert any(p.any() for name, p in model.named_parameters() if "lora_B" in name)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_the_cell_for_two_gpus_prints_its_table_on_a_cpu(tmp_path: Path) -> None:
     pytest.importorskip("peft")

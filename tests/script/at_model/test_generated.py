@@ -39,7 +39,7 @@ def splits(script: Script, run) -> bool:  # noqa: F811
     return found["rows"] < 0.7 * alone["rows"]
 
 
-@pytest.mark.in_ci("0", "2", "13", "41")
+@pytest.mark.in_ci("0", "13")
 @pytest.mark.parametrize("seed", range(500))
 def test_a_script_is_split_unless_its_model_couples_the_samples(seed, run, record_property):  # noqa: F811
     script = script_of(seed)

@@ -312,7 +312,7 @@ LATER = [
 ]  # fmt: skip
 
 
-@pytest.mark.in_ci("twice_third", "short", "nested", "setattr")
+@pytest.mark.in_ci("twice_third", "nested")
 @pytest.mark.parametrize("style", LATER)
 def test_a_loss_may_change_at_any_time(run, style):  # noqa: F811
     Path("train.py").write_text(STAGES)

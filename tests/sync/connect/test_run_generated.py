@@ -28,7 +28,7 @@ def figures_of(machines, name):
     ]
 
 
-@pytest.mark.in_ci("1", "2", "5")
+@pytest.mark.in_ci("1", "2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_interrupted_loop_resumes_to_the_plain_bits(machines, seed) -> None:
     words, plain = plain_loop(machines, seed)
