@@ -56,5 +56,5 @@ def _rows(data: bytes | None) -> list[list[Any]]:
 
 
 def _is_point(point: Point) -> bool:
-    known = point._replace(loss=point.loss or 0, share=point.share or 0, bits=point.bits or 0)
-    return all(has_type(value, float) for value in known)
+    values = point._replace(loss=point.loss or 0, share=point.share or 0, bits=point.bits or 0)
+    return all(has_type(value, float) for value in values)

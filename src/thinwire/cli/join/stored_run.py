@@ -67,8 +67,8 @@ def start_over_if_due(options: JoinOptions, registry: Registry, host: Host) -> N
     has_trained = any(seen.heartbeat.command for seen in run.seen.values())
     if not has_trained or run.call(run.always_continues):
         return
-    if others := _unended_machines(options, run):
-        LOG.info("waiting to see whether machines %s still train the earlier run", others)
+    if machines := _unended_machines(options, run):
+        LOG.info("waiting to see whether machines %s still train the earlier run", machines)
         if remaining_trainers(run):
             return
     last = run.seen[options.machine].heartbeat if options.machine in run.seen else Heartbeat()

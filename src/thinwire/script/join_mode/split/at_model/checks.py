@@ -34,6 +34,7 @@ class CallChecks:
     Attributes:
         cut: how the first call that can be split is divided; None if there is none.
         refusal: why the first call that cannot be split is whole; "" if there is none.
+        refuses_all: whether all further calls stay whole, for that reason.
         seconds: the time that all checks have taken.
     """
 
@@ -41,7 +42,7 @@ class CallChecks:
         self.cut: Cut | None = None
         self.refusal = ""
         self.seconds = 0.0
-        self._refuses_all = False
+        self.refuses_all = False
         self._hooks = UserHooks()
         self._layouts: WeakKeyDictionary[nn.Module, dict[Hashable, Layout | None]] = (
             WeakKeyDictionary()
@@ -49,13 +50,13 @@ class CallChecks:
 
     def refuse_all(self, reason: str) -> None:
         """Keeps all further calls whole."""
-        self._refuses_all = True
+        self.refuses_all = True
         self.cut = None
         self.refusal = reason
 
     def layout_of(self, module: nn.Module, call: Call, arguments: Arguments) -> Layout | None:
         """Returns how a call is split, and checks it if it is the first of its kind."""
-        if self._refuses_all:
+        if self.refuses_all:
             return None
         layouts = self._layouts.setdefault(module, {})
         signature = arguments.signature, self._hooks.ids_in(module)

@@ -276,7 +276,7 @@ class ModelSplit(Split):
         return True
 
     def why_unequal(self, losses: Sequence[float]) -> str:
-        if self.checks.refusal == READS_GRADIENT:
+        if self.checks.refuses_all:
             return self.checks.refusal
         if not self._have_same_inputs:
             return ""
