@@ -145,7 +145,7 @@ def count(shapes: Sequence[TensorShape], bits: float) -> Launches:
         if is_low_rank(bits):
             codec = LowRankCodec(bucket, budget, Workspace(META))
         else:
-            codec = DenseCodec(bucket, dense_tiling(bucket), int(bits))
+            codec = DenseCodec(bucket, dense_tiling(bucket, int(bits)), int(bits))
         gradient = BucketGradient([None] * len(pieces))
         # Meta tensors have neither a generator nor autocast.
         with patch("torch.Generator", _host_generator), patch("torch.autocast", _host_autocast):

@@ -1,7 +1,7 @@
 """Does the guard keep the loss of exact gradients?
 
     python -m bench.gradients.harm --mnist DIR --text DIR --cifar DIR --seeds 0 1 2
-    python -m bench.gradients.harm --mnist DIR --text DIR --cifar DIR --bits 4 3 1 0.5
+    python -m bench.gradients.harm --mnist DIR --text DIR --cifar DIR --bits 16 4 1 0.5
 
 The first command runs the guard, and the second fixed widths. Runs that are stored already are left
 out. The models come from Hugging Face's hub.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from statistics import fmean, geometric_mean
+from statistics import fmean, stdev
 
 from bench.gradients import gradients_page
 from bench.gradients.gradients_page import EXACT, GUARDED
@@ -19,6 +19,7 @@ LABELS = {
 }
 TUNED_ON = ("banking", "lora64", "dpo", "scratch", "thin", "siren")
 """The guard's limits were chosen on these jobs or close relatives, and on none of the others."""
+CONTROL_BITS = 16
 INTRODUCTION = """\
 Workers in one process train [the fine-tunings](fine_tunings.md) and [the small jobs](jobs.md), and
 split each batch equally. The run always takes the fewest bits that
@@ -27,7 +28,8 @@ which those are fastest. The guard's limits were chosen on the jobs with a star,
 synthetic jobs.
 
 *Loss over exact* is the held-out loss divided by that with exact gradients and the same seed: the
-geometric mean of the seeds, with their range in parentheses. *Spread* is the highest exact loss of
+geometric mean of the seeds, with its standard error. *At 16 bits* is the same figure for a width that
+does no harm, and shows how much a noisy job varies by chance. *Spread* is the highest exact loss of
 the seeds over the lowest. *Bits* is the mean width of all steps."""
 
 
@@ -36,18 +38,25 @@ def _ratio(row: Row, rows: Sequence[Row]) -> float:
     return row.get("loss", math.inf) / exact["loss"]
 
 
+def _mean_ratio(runs: Sequence[Row], rows: Sequence[Row]) -> str:
+    logs = [math.log(_ratio(row, rows)) for row in runs]
+    if not logs:
+        return ""
+    mean = math.exp(fmean(logs))
+    if len(logs) == 1:
+        return f"{mean:.3f}"
+    return f"{mean:.3f} ± {mean * stdev(logs) / math.sqrt(len(logs)):.3f}"
+
+
 def _line(job: str, workers: int, rows: Sequence[Row]) -> list[str]:
     guarded = find(rows, job=job, workers=workers, bits=GUARDED)
-    ratios = [_ratio(row, rows) for row in guarded]
-    ratio = f"{geometric_mean(ratios):.3f}"
-    if len(ratios) > 1:
-        ratio += f" ({min(ratios):.3f} to {max(ratios):.3f})"
     exact = [row["loss"] for row in find(rows, job=job, workers=workers, bits=EXACT)]
     return [
         LABELS[job] + r"\*" * (job in TUNED_ON),
         str(workers),
-        str(len(ratios)),
-        ratio,
+        str(len(guarded)),
+        _mean_ratio(guarded, rows),
+        _mean_ratio(find(rows, job=job, workers=workers, bits=CONTROL_BITS), rows),
         f"{max(exact) / min(exact):.3f}" if len(exact) > 1 else "",
         f"{fmean(row['mean_bits'] for row in guarded):.2f}",
     ]
@@ -61,7 +70,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         for job in LABELS
         if find(rows, job=job, workers=workers, bits=GUARDED)
     ]
-    head = ["job", "workers", "seeds", "loss over exact", "spread", "bits"]
+    head = ["job", "workers", "seeds", "loss over exact", "at 16 bits", "spread", "bits"]
     return [
         "# What compression costs with default settings",
         INTRODUCTION,

@@ -11,7 +11,14 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.kernels import Kernels, cpu, reference
 from thinwire.kernels import gradient_format as form
-from thinwire.kernels.gradient_format import BITS, BLOCK, FLOAT_BITS, Sections, sections_of
+from thinwire.kernels.gradient_format import (
+    BITS,
+    BLOCK,
+    FLOAT_BITS,
+    Sections,
+    precise_span,
+    sections_of,
+)
 from thinwire.kernels.gradient_tiles import (
     BLOCKS,
     SHIFT,
@@ -60,10 +67,15 @@ def odd_gradients(seed: int) -> list[Tensor]:
     ]
 
 
-def pending_of(gradients: list[Tensor], factor: float | Tensor = 0.7) -> PendingGradient:
+def pending_of(
+    gradients: list[Tensor], factor: float | Tensor = 0.7, span: int = 1
+) -> PendingGradient:
+    """The first and the last tensor get `span`."""
     lengths = [each.numel() for each in gradients]
     columns = [each.shape[1] if each.ndim > 1 else 1 for each in gradients]
     segments = [Segment(index, 0, n, columns[index]) for index, n in enumerate(lengths)]
+    for index in 0, -1:
+        segments[index] = segments[index]._replace(span=span)
     residuals = [torch.zeros(n, dtype=torch.bfloat16) for n in lengths]
     copies = [each.clone() for each in gradients]
     return PendingGradient(Tiling.of(lengths, segments), copies, residuals, factor)
@@ -78,13 +90,13 @@ def same(found: list[Tensor], defined: list[Tensor]) -> None:
         assert host.bytes_of(mine) == host.bytes_of(right), index
 
 
-def steps(table, gradients: list[list[Tensor]], bits: int) -> list[Tensor]:
+def steps(table, gradients: list[list[Tensor]], bits: int, span: int = 1) -> list[Tensor]:
     """Returns all that a member, an idle member and an owner compute in three steps."""
     residuals = pending_of(gradients[0]).residuals
     found = []
     for role, tensors in zip(("member", "idle", "owner"), gradients, strict=True):
-        pending = pending_of(tensors)._replace(residuals=residuals)
-        other = table.encode_gradient(pending_of(tensors, torch.tensor([-0.3])), bits, False)
+        pending = pending_of(tensors, span=span)._replace(residuals=residuals)
+        other = table.encode_gradient(pending_of(tensors, torch.tensor([-0.3]), span), bits, False)
         at_odd_address = sections_of(torch.cat([other[:1], other])[1:], bits)
         if role == "owner":
             pending = pending._replace(addends=[at_odd_address] * 2)
@@ -97,8 +109,8 @@ def steps(table, gradients: list[list[Tensor]], bits: int) -> list[Tensor]:
     return found
 
 
-def agree(table, gradients: list[list[Tensor]], bits: int) -> None:
-    same(steps(table, gradients, bits), steps(reference, gradients, bits))
+def agree(table, gradients: list[list[Tensor]], bits: int, span: int = 1) -> None:
+    same(steps(table, gradients, bits, span), steps(reference, gradients, bits, span))
 
 
 def test_the_odd_gradients_have_every_kind_of_tile() -> None:
@@ -110,6 +122,26 @@ def test_the_odd_gradients_have_every_kind_of_tile() -> None:
 @fast_tables
 def test_steps_agree(table: Kernels, bits: int) -> None:
     agree(table, [odd_gradients(seed) for seed in range(3)], bits)
+
+
+@pytest.mark.quick("cpu-*", "gpu-3")
+@pytest.mark.parametrize("bits", [4, 3, 2])
+@fast_tables
+def test_steps_with_precise_tiles_agree(table: Kernels, bits: int) -> None:
+    gradients = [odd_gradients(seed) for seed in range(3)]
+    agree(table, [[each[n] for n in (0, 2, 5)] for each in gradients], bits, precise_span(bits))
+
+
+@pytest.mark.parametrize("bits", [4, 3, 2])
+def test_a_precise_tile_decodes_as_in_a_body_of_8_bits(bits: int) -> None:
+    gradients = [odd_gradients(seed)[:1] for seed in range(3)]
+    found, right = steps(cpu, gradients, bits, precise_span(bits)), steps(cpu, gradients, 8)
+    same(*([each for each in both if each.is_floating_point()] for both in (found, right)))
+
+
+def test_precise_tiles_of_another_width_are_refused() -> None:
+    with pytest.raises(ValueError, match="a span of 2 do not fit a body of 3 bits"):
+        cpu.encode_gradient(pending_of([torch.ones(5)], span=2), 3)
 
 
 @every_width

@@ -17,6 +17,8 @@ BITS = (16, 8, 4, 3, 2)
 FLOAT_BITS = 32
 """The width of a body that holds float32 numbers instead of codes. Its scales only mark the
 blocks: where one is 0, the block counts as zeros, and its numbers are not read."""
+PRECISE_BITS = 8
+"""A *precise* tile has codes of this width, even in a body of fewer bits."""
 BLOCK = 128
 """The number of consecutive elements that share a scale. A *lane* is a position in a block."""
 SCALE_BYTES = 4
@@ -109,6 +111,16 @@ def per_top(bits: int) -> float:
 def max_stretch(is_unbiased: bool) -> float:
     """Returns the largest multiple of the least-squares scale that a block's scale may be."""
     return MAX_STRETCH if is_unbiased else 1.0
+
+
+def precise_span(bits: int) -> int:
+    """Returns how many blocks of a body each block of a precise tile takes.
+
+    Example:
+        >>> [precise_span(bits) for bits in BITS]
+        [1, 1, 2, 3, 4]
+    """
+    return -(-PRECISE_BITS // bits)
 
 
 def blocks_of(entries: int) -> int:

@@ -24,11 +24,14 @@ from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.gradient_format import BLOCK, QUARTER_SHIFT, TILE_BLOCKS, Sections
 from thinwire.kernels.operands import Operands
 
-TENSOR, START, STRIDE, BLOCKS, SHIFT, FIRST = range(6)
+TENSOR, START, STRIDE, BLOCKS, SHIFT, FIRST, SPAN = range(7)
 """The columns of `Tiling.table`. Block j of a tile begins at the element START + j * STRIDE of its
-TENSOR, and is block FIRST + j of the body. 2**SHIFT adjacent lanes share a weight. With a SHIFT of
-`QUARTER_SHIFT`, each block has weights of its own; otherwise the tile's BLOCKS share theirs."""
-COLUMNS = 6
+TENSOR, and at block FIRST + j * SPAN of the body. 2**SHIFT adjacent lanes share a weight. With a
+SHIFT of `QUARTER_SHIFT`, each block has weights of its own; otherwise the tile's BLOCKS share them.
+
+A SPAN above 1 marks a precise tile. The codes of each of its blocks fill that many blocks of the
+body, with zeros at the end, and all of these have the same scale."""
+COLUMNS = 7
 MIN_COLUMNS = 64
 MIN_DEPTH = 4
 """The columns of a matrix get weights if it has `MIN_COLUMNS`, and a tile gets this many blocks."""
@@ -41,12 +44,16 @@ Gathered = tuple[Tensor, Tensor]
 
 
 class Segment(NamedTuple):
-    """Consecutive elements of a tensor, which form a matrix with rows of `columns` elements."""
+    """Consecutive elements of a tensor, which form a matrix with rows of `columns` elements.
+
+    `span` is the SPAN of its tiles: 1, or else the `precise_span` of the body's width.
+    """
 
     tensor: int
     start: int
     entries: int
     columns: int = 1
+    span: int = 1
 
 
 class Tiling:
@@ -59,14 +66,16 @@ class Tiling:
     Attributes:
         table: that table, on the host.
         blocks: the number of blocks in a body.
+        span: the largest SPAN.
     """
 
     def __init__(self, lengths: Sequence[int], table: np.ndarray) -> None:
-        ends = table[:, BLOCKS].cumsum()
-        table[:, FIRST] = ends - table[:, BLOCKS]
+        sizes = table[:, BLOCKS] * table[:, SPAN]
+        table[:, FIRST] = sizes.cumsum() - sizes
         self.lengths = list(lengths)
         self.table = torch.from_numpy(table)
-        self.blocks = int(ends[-1]) if len(ends) else 0
+        self.blocks = int(sizes.sum())
+        self.span = int(table[:, SPAN].max(initial=1))
 
     @staticmethod
     def of(lengths: Sequence[int], segments: Iterable[Segment]) -> Tiling:
@@ -103,7 +112,8 @@ def _tiles_of(segment: Segment) -> np.ndarray:
     blocks = form.blocks_of(segment.entries)
     # After this many blocks, the lanes lie in the same columns again.
     period = math.lcm(max(1, segment.columns), BLOCK) // BLOCK
-    has_columns = segment.columns >= MIN_COLUMNS and blocks >= MIN_DEPTH * period
+    is_large = segment.columns >= MIN_COLUMNS and blocks >= MIN_DEPTH * period
+    has_columns = is_large and segment.span == 1
     period = period if has_columns else 1
     firsts = (np.arange(0, blocks, TILE_BLOCKS * period)[:, None] + np.arange(period)).ravel()
     firsts = firsts[firsts < blocks]
@@ -111,6 +121,7 @@ def _tiles_of(segment: Segment) -> np.ndarray:
     table[:, TENSOR] = segment.tensor
     table[:, START] = segment.start + BLOCK * firsts
     table[:, STRIDE] = BLOCK * period
+    table[:, SPAN] = segment.span
     table[:, BLOCKS] = np.minimum(TILE_BLOCKS, -((firsts - blocks) // period))
     # Fewer blocks carry fewer weight codes.
     doublings = np.frexp(table[:, BLOCKS])[1] - 1
@@ -157,6 +168,8 @@ def check_arguments(
     """Raises a ValueError unless a kernel can use these tensors within their bounds."""
     if bits not in form.LEVELS:
         raise ValueError(f"bits is {bits!r}: choose from {form.BITS}")
+    if (span := pending.tiling.span) not in (1, form.precise_span(bits)):
+        raise ValueError(f"tiles with a span of {span} do not fit a body of {bits} bits")
     lengths = pending.tiling.lengths
     for tensors, dtypes in (
         (pending.gradients, PARAM_DTYPES),

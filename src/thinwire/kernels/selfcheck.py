@@ -160,24 +160,28 @@ def trials(
 
 
 def _gradient_trials(v: Tensor, bits: int, defined: Any) -> dict[str, Trial]:
-    """Returns trials on a vector, and on matrices with many and with few rows, in three dtypes."""
+    """Returns trials on a precise vector, and on matrices with many and few rows, in 3 dtypes."""
     matrices = [v.repeat(-(-rows * BLOCK // len(v)))[: rows * BLOCK] for rows in (32, 9)]
     gradients = [t.to(dtype) for t, dtype in zip((v, *matrices), PARAM_DTYPES, strict=True)]
     lengths = [len(gradient) for gradient in gradients]
-    segments = (Segment(index, 0, n, BLOCK if index else 1) for index, n in enumerate(lengths))
-    tiling = Tiling.of(lengths, segments)
+    segments = [Segment(index, 0, n, BLOCK if index else 1) for index, n in enumerate(lengths)]
+    precise = segments[0]._replace(span=form.precise_span(bits))
+    tiling, of_floats = Tiling.of(lengths, [precise, *segments[1:]]), Tiling.of(lengths, segments)
 
     def pending(to: Send, *addends: Tensor) -> PendingGradient:
         residuals = [to((0.1 * gradient.flip(0)).bfloat16()) for gradient in gradients]
         bodies = [sections_of(to(addend), bits) for addend in addends]
         return PendingGradient(tiling, [*map(to, gradients)], residuals, 0.7, bodies)
 
+    def in_floats(to: Send) -> PendingGradient:
+        return pending(to)._replace(tiling=of_floats)
+
     other = defined.encode_gradient(pending(Tensor.clone)._replace(factor=-0.4), bits)
     own = defined.encode_gradient(pending(Tensor.clone, other), bits)
-    floats, peaks = defined.gather_gradient(pending(Tensor.clone))
+    floats, peaks = defined.gather_gradient(in_floats(Tensor.clone))
 
     def apply_gradients(table: Any, to: Send) -> Any:
-        coded, plain = pending(to, other), pending(to)
+        coded, plain = pending(to, other), in_floats(to)
         bodies = [sections_of(to(body), bits) for body in (other, own)]
         scaling = MeanScaling(0.3, to(host.floats([2.0])), to(host.zeros(len(lengths)).bool()))
         table.apply_gradients(coded, bodies[1], bodies, bits, scaling)
@@ -189,7 +193,7 @@ def _gradient_trials(v: Tensor, bits: int, defined: Any) -> dict[str, Trial]:
         "encode_gradient": lambda table, to: table.encode_gradient(
             pending(to, other), bits, bits > 2
         ),
-        "gather_gradient": lambda table, to: table.gather_gradient(pending(to)),
+        "gather_gradient": lambda table, to: table.gather_gradient(in_floats(to)),
         "apply_gradients": apply_gradients,
     }
 

@@ -19,7 +19,7 @@ from thinwire.sync.reducer.mean import GradientMean
 
 FOLDER = Path(__file__).with_name("gradients")
 SHAPES = (300,), (36, 256)
-"""A vector, and a matrix with tiles of 32 and of 4 blocks."""
+"""A precise vector, and a matrix with tiles of 32 and of 4 blocks."""
 
 
 def gradient_of(shape: tuple[int, ...], step: int) -> Tensor:
@@ -65,17 +65,19 @@ def code_by_the_page(codes: bytes, bits: int, lane: int) -> int:
     return (codes[lane % width] >> lane // width * bits) % (1 << bits)
 
 
-def decoded_by_the_page(body: bytes, bits: int, first: int, place: int, shift: int) -> list[float]:
+def decoded_by_the_page(
+    body: bytes, bits: int, first: int, place: int, shift: int, width: int
+) -> list[float]:
     """Decodes the block at a place in the tile whose first block is `first`."""
     scales = len(body) // (16 * bits + 4) * 16 * bits
     (word,) = struct.unpack_from("<H", body, scales + 4 * (first + place))
-    knee = {4: 4, 3: 2}.get(bits, 1 << bits)
+    knee = {4: 4, 3: 2}.get(width, 1 << width)
     values = []
     for lane in range(128):
         index = (lane >> shift) + 4 * place * (shift == 5)
         (carried,) = struct.unpack_from("<H", body, scales + 4 * (first + index // 4) + 2)
         weight = float_of(0x3F800000 - ((carried >> 4 * (index % 4)) % 16 << 22))
-        k = code_by_the_page(body[(first + place) * 16 * bits :], bits, lane) - (1 << bits - 1)
+        k = code_by_the_page(body[(first + place) * 16 * bits :], width, lane) - (1 << width - 1)
         level = 2 * k - max(-knee, min(k, knee))
         values.append(float(level * host.float_(weight * float_of(word << 16))))
     return values
@@ -85,9 +87,12 @@ def decoded_by_the_page(body: bytes, bits: int, first: int, place: int, shift: i
 def test_the_page_of_the_format_decodes_the_file(bits: int) -> None:
     body = (FOLDER / f"body_{bits}.bin").read_bytes()
     vector, matrix = third_step(bits)[1]
-    found = [value for n in range(3) for value in decoded_by_the_page(body, bits, 0, n, 5)]
+    span = -(-8 // bits)
+    blocks = [decoded_by_the_page(body, bits, 0, n * span, 5, max(8, bits)) for n in range(3)]
+    found = [value for block in blocks for value in block]
     assert found[:300] == vector.tolist()
     tiles = [tile for rows in matrix.split(32) for tile in rows.split(128, 1)]
-    for tile, first, shift in zip(tiles, (3, 35, 67, 71), (0, 0, 3, 3), strict=True):
-        found = [decoded_by_the_page(body, bits, first, n, shift) for n in range(len(tile))]
+    for tile, offset, shift in zip(tiles, (0, 32, 64, 68), (0, 0, 3, 3), strict=True):
+        first = 3 * span + offset
+        found = [decoded_by_the_page(body, bits, first, n, shift, bits) for n in range(len(tile))]
         assert found == tile.tolist()

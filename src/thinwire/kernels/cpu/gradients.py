@@ -50,6 +50,7 @@ from thinwire.kernels.gradient_format import (
     OCTAVE,
     ONE,
     OVERFLOW,
+    PRECISE_BITS,
     QUARTER_SHIFT,
     SCALE_BYTES,
     SCALE_MAGNITUDE,
@@ -63,6 +64,7 @@ from thinwire.kernels.gradient_tiles import (
     BLOCKS,
     FIRST,
     SHIFT,
+    SPAN,
     START,
     STRIDE,
     TENSOR,
@@ -85,6 +87,7 @@ _EIGHTH = BLOCK // 8
 _LINE = 64
 _FOUR_THIRDS = int(np.float32(4 / 3).view(np.int32)) - ONE
 """The bits of the fraction of 1 / 0.75."""
+_PRECISE_PER_TOP = np.float32(form.per_top(PRECISE_BITS))
 _GRADIENT, _ITEM_BYTES, _RESIDUAL, _LENGTH, _SKIP = range(5)
 """The rows of `places`, which has a column for each tensor. An address of 0 stands for zeros."""
 _CODES, _SCALES = range(2)
@@ -167,6 +170,13 @@ def _place_of(table: Array, tile: Number, places: Array) -> Number:
     tensor = table[tile, TENSOR]
     gradient, residual = places[_GRADIENT, tensor], places[_RESIDUAL, tensor]
     return gradient, places[_ITEM_BYTES, tensor], residual, places[_LENGTH, tensor]
+
+
+@merged
+def _coding_of(table: Array, tile: Number, bits: Number, knee: Number) -> Number:
+    """Returns a tile's SHIFT, the bytes of codes in a block of the body, their width and knee."""
+    width = bits if table[tile, SPAN] == 1 else PRECISE_BITS
+    return table[tile, SHIFT], bits * _EIGHTH, width, knee
 
 
 @merged
@@ -283,11 +293,11 @@ def _prepare(bodies: Array, first: Number, shift: Number, bits: Number, weights:
 
 @merged
 def _decode(
-    codes: Number, scales: Number, block: Number, shift: Number, weights: Number, bits: Number,
-    knee: Number,
-) -> Number:  # fmt: skip
+    codes: Number, scales: Number, block: Number, coding: Number, weights: Number
+) -> Number:
     """Decodes a block of a body. `weights` is the address of that body's row from `_prepare`."""
-    address = codes + block * bits * (BLOCK // 8)
+    shift, block_bytes, bits, knee = coding
+    address = codes + block * block_bytes
     word = _word_at(scales + SCALE_BYTES * block)
     if word == 0:
         return _zeros()
@@ -317,14 +327,14 @@ def _inside(x: Number, count: Number, spare: Number) -> Number:
 
 @merged
 def _fresh(
-    place: Number, at: Number, factor: Number, addends: Array, block: Number,
-    shift: Number, weights: Number, bits: Number, knee: Number, spare: Number,
+    place: Number, at: Number, factor: Number, addends: Array, block: Number, coding: Number,
+    weights: Number, spare: Number,
 ) -> Number:  # fmt: skip
     gradient, item_bytes, _, length = place
     x = _read(gradient, item_bytes, at, length, spare) * factor
     for body in range(len(addends)):
         codes, scales = addends[body, _CODES], addends[body, _SCALES]
-        x = x + _decode(codes, scales, block, shift, weights + 4 * BLOCK * body, bits, knee)
+        x = x + _decode(codes, scales, block, coding, weights + 4 * BLOCK * body)
     if length - at < BLOCK:
         x = _inside(x, length - at, spare)
     return _flushed(x)
@@ -394,15 +404,10 @@ def _weigh_columns(
 
 @merged
 def _round(
-    x: Array,
-    blocks: Number,
-    bits: Number,
-    per_top: Number,
-    out: Number,
-    words: Array,
-    ahead: Number,
-) -> None:
-    """Writes the codes of a tile to the address `out`, and its scales into `words`.
+    x: Array, blocks: Number, bits: Number, per_top: Number, out: Number, out_stride: Number,
+    words: Array, ahead: Number,
+) -> None:  # fmt: skip
+    """Writes each block's codes to `out + block * out_stride`, and its scale into `words`.
 
     It prefetches the tile `ahead`, since memory would be idle during this arithmetic.
     """
@@ -413,7 +418,7 @@ def _round(
         _prefetch(ahead, block)
         inverse = np.float32(1) / _as_float(words[block] << 16) if words[block] else np.float32(0)
         codes = _rounded(load(x, BLOCK * block, BLOCK) * inverse) + (1 << bits - 1)
-        _pack(out + block * bits * (BLOCK // 8), codes, bits)
+        _pack(out + block * out_stride, codes, bits)
 
 
 @merged
@@ -465,15 +470,15 @@ def _encode_tiles(
         start, stride = table[tile, START], table[tile, STRIDE]
         _, _, residual_at, length = place
         blocks = table[tile, BLOCKS]
-        first, shift = table[tile, FIRST], table[tile, SHIFT]
+        first, span = table[tile, FIRST], table[tile, SPAN]
+        coding = _coding_of(table, tile, bits, knee)
+        shift, block_bytes, width, _ = coding
         _prepare(addends, first, shift, bits, weights)
         in_tile = 0
         for block in range(blocks):
             at = start + block * stride
-            fresh = _fresh(
-                place, at, factor, addends, first + block, shift, weights_at, bits, knee,
-                spare_at,
-            )  # fmt: skip
+            in_body = first + block * span
+            fresh = _fresh(place, at, factor, addends, in_body, coding, weights_at, spare_at)
             residual = _read(residual_at, 2, at, length, spare_at)
             x = if_below(_magnitudes(fresh), 1, fresh, _flushed(fresh + residual))
             store(u, BLOCK * block, x)
@@ -482,25 +487,30 @@ def _encode_tiles(
         for block in range(blocks if in_tile >= HUGE else 0):
             if largest[block] >= HUGE:
                 store(u, BLOCK * block, _zeros())
-        out = codes + first * bits * (BLOCK // 8)
+        out, out_stride = codes + first * block_bytes, span * block_bytes
+        for block in range(blocks if span > 1 else 0):  # The codes may not fill their room.
+            store_at(out + (block + 1) * out_stride - _EIGHTH, full(_EIGHTH, np.uint8(0)))
         if not in_tile:  # Most tiles of an embedding are like this.
             for block in range(blocks):
                 _prefetch(ahead, block)
-                _pack(out + block * bits * (BLOCK // 8), full(BLOCK, np.int32(1 << bits - 1)), bits)
-                store_at(scales + SCALE_BYTES * (first + block), full(1, np.int32(0)))
+                _pack(out + block * out_stride, full(BLOCK, np.int32(1 << width - 1)), width)
+            for block in range(first, first + blocks * span):
+                store_at(scales + SCALE_BYTES * block, full(1, np.int32(0)))
             continue
         if shift == QUARTER_SHIFT:
             _weigh_quarters(u, blocks, carried)
         else:
             _weigh_columns(u, blocks, shift, largest, carried, spare)
-        if bits > MAX_FITTED_BITS:
-            _round(u, blocks, bits, per_top, out, words, ahead)
+        if width > MAX_FITTED_BITS:
+            unit = per_top if span == 1 else _PRECISE_PER_TOP
+            _round(u, blocks, width, unit, out, out_stride, words, ahead)
         else:
             _fit(u, blocks, bits, per_top, knee, stretch, out, words, notes, ahead)
         for block in range(blocks):
             is_valid = largest[block] < HUGE and words[block] & SCALE_MAGNITUDE <= MOST_SCALE
             word = np.int32((words[block] if is_valid else OVERFLOW) | carried[block] << 16)
-            store_at(scales + SCALE_BYTES * (first + block), full(1, word))
+            for copy in range(span):
+                store_at(scales + SCALE_BYTES * (first + block * span + copy), full(1, word))
 
 
 @kernel
@@ -515,13 +525,11 @@ def _gather_tiles(
         start, stride = table[tile, START], table[tile, STRIDE]
         _, _, residual_at, length = place
         first = table[tile, FIRST]
+        coding = _coding_of(table, tile, bits, unused)
         for block in range(table[tile, BLOCKS]):
             _prefetch(ahead, block)
             at = start + block * stride
-            fresh = _fresh(
-                place, at, factor, addends, first + block, unused, unused, bits, unused,
-                spare_at,
-            )  # fmt: skip
+            fresh = _fresh(place, at, factor, addends, first + block, coding, unused, spare_at)
             residual = _read(residual_at, 2, at, length, spare_at)
             store(u, BLOCK * (first + block), _flushed(fresh + residual))
             peaks[first + block] = _as_float(max_of(_magnitudes(fresh)))
@@ -543,7 +551,8 @@ def _apply_tiles(
         place, ahead = _place_of(table, tile, places), _next_tile(table, tile, places)
         start, stride = table[tile, START], table[tile, STRIDE]
         gradient, item_bytes, residual, length = place
-        first, shift = table[tile, FIRST], table[tile, SHIFT]
+        first, shift, span = table[tile, FIRST], table[tile, SHIFT], table[tile, SPAN]
+        coding = _coding_of(table, tile, bits, knee)
         decoded_bodies = 0 if places[_SKIP, table[tile, TENSOR]] else len(bodies)
         if gradient == 0:
             continue
@@ -552,18 +561,18 @@ def _apply_tiles(
         for block in range(table[tile, BLOCKS]):
             _prefetch(ahead, block)
             at = start + block * stride
+            in_body = first + block * span
             total = _zeros()
             for body in range(decoded_bodies):
                 codes, scales = bodies[body, _CODES], bodies[body, _SCALES]
                 lanes = weights_at + 4 * BLOCK * body
-                decoded = _decode(codes, scales, first + block, shift, lanes, bits, knee)
+                decoded = _decode(codes, scales, in_body, coding, lanes)
                 if body < count:
                     total = total + decoded
                 if body == sent and residual:
                     fresh = _fresh(
-                        place, at, factor, addends, first + block, shift, addends_at,
-                        bits, knee, spare_at,
-                    )  # fmt: skip
+                        place, at, factor, addends, in_body, coding, addends_at, spare_at
+                    )
                     u = fresh + _read(residual, 2, at, length, spare_at)
                     _write(residual, 2, at, length, spare_at, _flushed(u - decoded))
             mean = _flushed(total * mean_factor) * loss_scale

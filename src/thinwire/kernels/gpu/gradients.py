@@ -63,6 +63,8 @@ _MAX_WEIGHT_CODE: tl.constexpr = tl.constexpr(form.MAX_WEIGHT_CODE)
 _FINE: tl.constexpr = tl.constexpr(form.FINE)
 _MAX_FITTED_BITS: tl.constexpr = tl.constexpr(form.MAX_FITTED_BITS)
 _FLOAT_BITS: tl.constexpr = tl.constexpr(form.FLOAT_BITS)
+_PRECISE_BITS: tl.constexpr = tl.constexpr(form.PRECISE_BITS)
+_PRECISE_PER_TOP: tl.constexpr = tl.constexpr(form.per_top(form.PRECISE_BITS))
 _ROUNDER: tl.constexpr = tl.constexpr(1.5 * 2**23)
 """Adding it rounds to the nearest integer, which then stands in the sum's lowest bits."""
 _ROUNDER_BITS: tl.constexpr = tl.constexpr(0x4B400000)
@@ -74,6 +76,7 @@ _STRIDE: tl.constexpr = tl.constexpr(gradient_tiles.STRIDE)
 _BLOCKS: tl.constexpr = tl.constexpr(gradient_tiles.BLOCKS)
 _SHIFT: tl.constexpr = tl.constexpr(gradient_tiles.SHIFT)
 _FIRST: tl.constexpr = tl.constexpr(gradient_tiles.FIRST)
+_SPAN: tl.constexpr = tl.constexpr(gradient_tiles.SPAN)
 _COLUMNS: tl.constexpr = tl.constexpr(gradient_tiles.COLUMNS)
 
 # The table of addresses begins with these entries; an address of 0 stands for none.
@@ -209,6 +212,31 @@ def _put_plane(place: Pointer, codes: Number, exists: Number, BITS: tl.constexpr
 
 
 @kernel
+def _codes(place: Pointer, exists: Number, BITS: tl.constexpr) -> Number:
+    """Returns codes with their signs, given the address of each block's bytes."""
+    if BITS == 16:
+        wide = tl.multiple_of(place.to(tl.pointer_type(tl.uint16)), [_ALIGNMENT, _ALIGNMENT])
+        codes = tl.load(wide + _lanes(), mask=exists, other=0).to(tl.int32)
+    elif BITS == 3:
+        codes = _plane(place, exists, 2) | _plane(place + _BLOCK // 4, exists, 1) << 2
+    else:
+        codes = _plane(place, exists, BITS)
+    return codes - (1 << BITS - 1)
+
+
+@kernel
+def _put_codes(place: Pointer, codes: Number, exists: Number, BITS: tl.constexpr) -> None:
+    if BITS == 16:
+        wide = tl.multiple_of(place.to(tl.pointer_type(tl.uint16)), [_ALIGNMENT, _ALIGNMENT])
+        tl.store(wide + _lanes(), codes.to(tl.uint16), mask=exists)
+    elif BITS == 3:
+        _put_plane(place, codes & 3, exists, 2)
+        _put_plane(place + _BLOCK // 4, codes >> 2, exists, 1)
+    else:
+        _put_plane(place, codes, exists, BITS)
+
+
+@kernel
 def _weight(code: Number) -> Number:
     return _as_float(-(code << _WEIGHT_SHIFT) + _ONE)
 
@@ -225,7 +253,8 @@ def _decode(
 ) -> Number:
     """Decodes a tile. `body` points to the addresses of its codes and its scales."""
     first = tl.load(tile + _FIRST)
-    row = tl.arange(0, _ROWS)
+    span = tl.load(tile + _SPAN).to(tl.int32)
+    row = tl.arange(0, _ROWS) * span
     scales = tl.load(body + 1).to(tl.pointer_type(tl.int32)) + first
     words = tl.load(scales + row, mask=exists, other=0)[:, None]
     start = tl.load(body) + first * (_BLOCK * BITS // 8)
@@ -235,14 +264,11 @@ def _decode(
     else:
         place = _pointer(start, tl.uint8) + row[:, None] * (_BLOCK * BITS // 8)
         mask = exists[:, None]
-        if BITS == 16:
-            wide = _pointer(start, tl.uint16) + row[:, None] * _BLOCK
-            codes = tl.load(wide + _lanes(), mask=mask, other=0).to(tl.int32)
-        elif BITS == 3:
-            codes = _plane(place, mask, 2) | _plane(place + _BLOCK // 4, mask, 1) << 2
+        if BITS < _PRECISE_BITS and span > 1:
+            levels = _codes(place, mask, _PRECISE_BITS.value)
         else:
-            codes = _plane(place, mask, BITS)
-        codes -= 1 << BITS - 1
+            codes = _codes(place, mask, BITS)
+            levels = 2 * codes - _between(codes, knee)
         # Either each block or each lane has weights. The other weight is 1, and both are exact.
         shift = tl.load(tile + _SHIFT).to(tl.int32)
         has_quarters = shift == _QUARTER_SHIFT
@@ -251,7 +277,7 @@ def _decode(
         of_lanes = tl.load(scales + (lane >> 2 >> shift)) >> 16 + 4 * (lane >> shift & 3)
         step = _weight(of_quarters & 15) * _as_float(words << 16)
         step *= _weight(tl.where(has_quarters, 0, of_lanes & 15))[None, :]
-        decoded = (2 * codes - _between(codes, knee)).to(tl.float32) * step
+        decoded = levels.to(tl.float32) * step
     return decoded
 
 
@@ -352,21 +378,22 @@ def _encode_gradient(
     is_finite = largest < _HUGE
     shift = tl.load(tile + _SHIFT).to(tl.int32)
     x, carried = _weighted(tl.where(is_finite, u, 0.0), tl.where(is_finite, largest, 0), shift)
-    codes, word = _quantize(x, per_top, knee, stretch, BITS)
-    word = tl.where(is_finite & ((word & _SCALE_MAGNITUDE) <= _MOST_SCALE), word, _OVERFLOW)
-    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS)
+    span = tl.load(tile + _SPAN).to(tl.int32)
+    block = tl.load(tile + _FIRST) + tl.arange(0, _ROWS) * span
     mask = exists[:, None]
     place = body + block[:, None] * (_BLOCK * BITS // 8)
-    if BITS == 16:
-        wide = body.to(tl.pointer_type(tl.uint16)) + block[:, None] * _BLOCK
-        tl.store(wide + _lanes(), codes.to(tl.uint16), mask=mask)
-    elif BITS == 3:
-        _put_plane(place, codes & 3, mask, 2)
-        _put_plane(place + _BLOCK // 4, codes >> 2, mask, 1)
+    if BITS < _PRECISE_BITS and span > 1:
+        codes, word = _quantize(x, _PRECISE_PER_TOP, knee, stretch, _PRECISE_BITS.value)
+        _put_codes(place, codes, mask, _PRECISE_BITS.value)
+        if BITS == 3:  # Three blocks have room for a ninth bit.
+            _put_plane(place + _BLOCK, tl.zeros_like(codes), mask, 1)
     else:
-        _put_plane(place, codes, mask, BITS)
+        codes, word = _quantize(x, per_top, knee, stretch, BITS)
+        _put_codes(place, codes, mask, BITS)
+    word = tl.where(is_finite & ((word & _SCALE_MAGNITUDE) <= _MOST_SCALE), word, _OVERFLOW)
     scales = body.to(tl.pointer_type(tl.int32)) + scales_at
-    tl.store(scales + block, tl.reshape(word | carried << 16, [_ROWS]), mask=exists)
+    for copy in range(span):
+        tl.store(scales + block + copy, tl.reshape(word | carried << 16, [_ROWS]), mask=exists)
 
 
 @kernel

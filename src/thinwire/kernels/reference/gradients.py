@@ -16,6 +16,9 @@ largest element.
 At 4 bits or fewer, the scale is then fitted to the levels. A least-squares scale makes the error
 orthogonal to the decoded block, and an unbiased one makes it orthogonal to u.
 
+In a vector, neighbours of any size share a scale, and nothing else describes them. Few levels would
+round the small ones to 0 for many steps. So a *precise* tile has at least 8 bits in every body.
+
 Every reduction is a maximum or a sum of integers, so its order changes no bit.
 
 These functions also compress gradients on a GPU that has no Triton. So they work on the tensors'
@@ -40,6 +43,7 @@ from thinwire.kernels.gradient_tiles import (
     BLOCKS,
     FIRST,
     SHIFT,
+    SPAN,
     START,
     STRIDE,
     TENSOR,
@@ -75,14 +79,16 @@ def encode_gradient(pending: PendingGradient, bits: int, is_unbiased: bool = Tru
         u = u.where(is_finite, 0)
         weight_codes = _weight_codes(u, tiles)
         x = u * _weights(weight_codes, tiles).reciprocal()
-        is_fitted = bits <= form.MAX_FITTED_BITS
-        codes, word = _fitted(x, bits, is_unbiased) if is_fitted else _rounded(x, bits)
+        width = tiles.code_bits(bits)
+        is_fitted = width <= form.MAX_FITTED_BITS
+        codes, word = _fitted(x, width, is_unbiased) if is_fitted else _rounded(x, width)
         word = word.where(
             is_finite & (word & form.SCALE_MAGNITUDE <= form.MOST_SCALE), form.OVERFLOW
         )
-        tiles.rows(all_codes).copy_(_pack(codes + (1 << bits - 1), bits))
+        packed = _pack(codes + (1 << width - 1), width)
+        tiles.rows(all_codes).zero_()[:, : packed.shape[1]].copy_(packed)
         pairs = (weight_codes[:, 0::2] | weight_codes[:, 1::2] << 4).to(torch.uint8)
-        tiles.rows(all_scales).copy_(torch.cat([_pack(word, 16), pairs], 1))
+        tiles.rows(all_scales).copy_(torch.cat([_pack(word, 16), pairs] * tiles.span, 1))
     return body
 
 
@@ -151,9 +157,10 @@ class _Run(NamedTuple):
 
 
 class _Tiles:
-    """Some consecutive tiles, as a matrix with a row for each of their blocks.
+    """Some consecutive tiles with one SPAN, as a matrix with a row for each of their blocks.
 
     Attributes:
+        span: that SPAN.
         tile: (count,) the index of each block's tile among these tiles.
         tensor, shift: (count, 1) that tile's TENSOR and SHIFT.
         first: (count, 1) the row of the first block of that tile.
@@ -161,17 +168,18 @@ class _Tiles:
         inside: (count, BLOCK) whether an element lies before the end of its tensor.
     """
 
-    def __init__(self, tiling: Tiling, span: slice, device: torch.device) -> None:
-        on_host = tiling.table[span].numpy()
+    def __init__(self, tiling: Tiling, tiles: slice, device: torch.device) -> None:
+        on_host = tiling.table[tiles].numpy()
+        self.span = int(on_host[0, SPAN])
         self.count = int(on_host[:, BLOCKS].sum())
         self._begin = int(on_host[0, FIRST])
         self._body_blocks = tiling.blocks
         self._runs = _runs_of(on_host, tiling.lengths)
-        table = host.constant(tiling.table, device)[span]
+        table = host.constant(tiling.table, device)[tiles]
         self.tile = torch.repeat_interleave(table[:, BLOCKS], output_size=self.count)
         of_block = table.index_select(0, self.tile)
         self.tensor = of_block[:, TENSOR, None]
-        self.first = of_block[:, FIRST, None] - self._begin
+        self.first = (of_block[:, FIRST, None] - self._begin) // self.span
         self.shift = of_block[:, SHIFT, None]
         self.place = torch.arange(self.count, device=device)[:, None] - self.first
         self.lanes = torch.arange(BLOCK, device=device)
@@ -200,7 +208,12 @@ class _Tiles:
 
     def rows(self, section: Tensor) -> Tensor:
         """Returns a view of the blocks in a section of a body."""
-        return section.view(self._body_blocks, -1)[self._begin : self._begin + self.count]
+        blocks = slice(self._begin, self._begin + self.count * self.span)
+        return section.view(self._body_blocks, -1)[blocks].view(self.count, -1)
+
+    def code_bits(self, bits: int) -> int:
+        """Returns the width of these tiles' codes in a body of `bits`."""
+        return bits if self.span == 1 else form.PRECISE_BITS
 
 
 def _runs_of(table: np.ndarray, lengths: Sequence[int]) -> list[_Run]:
@@ -225,8 +238,10 @@ def _as_blocks(tensor: Tensor, padding: int) -> Tensor:
 def _tiles(pending: PendingGradient) -> Iterator[_Tiles]:
     device = device_of(pending)
     at_once = TILES_AT_ONCE if device.type == "cpu" else DEVICE_TILES_AT_ONCE
-    for first in range(0, len(pending.tiling.table), at_once):
-        yield _Tiles(pending.tiling, slice(first, first + at_once), device)
+    spans = pending.tiling.table[:, SPAN].numpy()
+    for start, stop in pairwise([0, *np.flatnonzero(np.diff(spans)) + 1, len(spans)]):
+        for first in range(start, stop, at_once):
+            yield _Tiles(pending.tiling, slice(first, min(first + at_once, stop)), device)
 
 
 def _fresh(pending: PendingGradient, tiles: _Tiles, bits: int) -> Tensor:
@@ -312,10 +327,12 @@ def _decode(body: Sections, tiles: _Tiles, bits: int) -> Tensor:
     if bits == form.FLOAT_BITS:
         is_marked = _unpack(tiles.rows(body.scales)[:, :2], 16) != 0
         return tiles.rows(body.codes).view(torch.float32).where(tiles.inside & is_marked, 0)
-    scales = tiles.rows(body.scales)
+    width = tiles.code_bits(bits)
+    codes = _unpack(tiles.rows(body.codes)[:, : BLOCK * width // 8], width)
+    scales = tiles.rows(body.scales)[:, : form.SCALE_BYTES]
     scale = (_unpack(scales[:, :2], 16) << 16).view(torch.float32)
     weight_codes = torch.stack([scales[:, 2:] & 15, scales[:, 2:] >> 4], 2).int()
-    levels = _levels(_unpack(tiles.rows(body.codes), bits) - (1 << bits - 1), bits)
+    levels = _levels(codes - (1 << width - 1), width)
     return (levels.float() * (_weights(weight_codes, tiles) * scale)).where(tiles.inside, 0)
 
 

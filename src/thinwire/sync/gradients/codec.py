@@ -39,6 +39,7 @@ from thinwire.kernels.gradient_format import (
     Sections,
     blocks_of,
     body_bytes,
+    precise_span,
     sections_of,
 )
 from thinwire.kernels.gradient_tiles import (
@@ -86,11 +87,11 @@ class DecodedBody(NamedTuple):
     matrices: MatrixCopy | None
 
 
-def dense_tiling(bucket: Bucket, pieces: int | None = None) -> Tiling:
-    """Returns the tiles of a bucket's first pieces, by default of all."""
+def dense_tiling(bucket: Bucket, bits: int, pieces: int | None = None) -> Tiling:
+    """Returns the tiles of a bucket's first pieces, by default of all, in a body of `bits`."""
     shapes = [piece.shape for piece in bucket.pieces]
     segments = (
-        Segment(index, 0, shape.entries, shape.columns if shape.rows > 1 else 1)
+        Segment(index, 0, shape.entries, shape.columns if shape.rows > 1 else 1, shape.span(bits))
         for index, shape in enumerate(shapes[:pieces])
     )
     return Tiling.of([shape.entries for shape in shapes], segments)
@@ -195,7 +196,7 @@ class LowRankCodec:
         self._workspace = workspace
         self._graphs = GraphCache(bucket.device)
         self._layout = BucketLayout.of(shapes, budget)
-        self._dense = DenseCodec(bucket, dense_tiling(bucket, rounded), FACTOR_BITS)
+        self._dense = DenseCodec(bucket, dense_tiling(bucket, FACTOR_BITS, rounded), FACTOR_BITS)
         segments = [Segment(index, 0, shape.entries) for index, shape in enumerate(shapes)]
         self._matrices = Tiling.of([shape.entries for shape in shapes], segments[rounded:])
         self._window = lru_cache(MAX_CACHED_PARTS)(self._matrices.around)
@@ -315,7 +316,8 @@ class LowRankCodec:
         numbers = self._workspace.buffer("numbers", BLOCK * self._numbers(stacks).blocks)
         self._run(encode_tiles, stacks, u, noise, numbers)
         pending = PendingGradient(self._numbers(stacks), [numbers], [None])
-        return _encode(self._bucket, pending, FACTOR_BITS)
+        encode = kernels.for_gradients(device).encode_gradient
+        return encode(pending, FACTOR_BITS, self._bucket.is_unbiased)
 
     def _add(
         self, bodies: Sequence[Sections], stacks: Sequence[Stack], u: MatrixCopy, sign: int
@@ -410,12 +412,18 @@ def _joined(bodies: Sequence[Tensor]) -> Tensor:
 
 
 def _tiling_of_numbers(stacks: Sequence[Stack]) -> Tiling:
-    """Returns how the numbers of some stacks are rounded: the factors of each tile as a matrix."""
+    """Returns how the numbers of some stacks are rounded: the factors of each tile as a matrix.
+
+    Each tile has as many blocks in the buffer as in a body. It leaves the last ones unused.
+    """
     segments = []
     start = 0
     for stack in stacks:
         columns = 1 if stack.shape.is_table else stack.shape.rows + stack.shape.columns
+        precise = BLOCK * stack.precise_blocks
+        others = BLOCK * blocks_of(stack.tile_numbers) - precise
         for _ in range(stack.tiles):
-            segments.append(Segment(0, start, BLOCK * stack.tile_blocks, columns))
+            segments.append(Segment(0, start, precise, span=precise_span(FACTOR_BITS)))
+            segments.append(Segment(0, start + precise, others, columns))
             start += BLOCK * stack.tile_blocks
     return Tiling.of([start], segments)

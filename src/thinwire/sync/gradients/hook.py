@@ -52,7 +52,7 @@ from thinwire.sync.gradients.scales import needs_unbiased_scale
 from thinwire.sync.gradients.spikes import SpikeGuard
 from thinwire.sync.gradients.widths import WIDTHS, checked_width, is_low_rank, width_of_step
 
-PROTOCOL = 3
+PROTOCOL = 4
 """Ranks train together only if this number is equal. Raise it if bodies or collectives change."""
 _HAS_NO_BUCKETS = (
     'with optimize_ddp="python_reducer", DDP has no gradient buckets; leave that setting of '

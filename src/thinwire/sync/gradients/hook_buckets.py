@@ -18,7 +18,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.graphs import Workspace
-from thinwire.kernels.gradient_tiles import BLOCKS, TENSOR, Factor
+from thinwire.kernels.gradient_tiles import BLOCKS, SPAN, TENSOR, Factor, Tiling
 from thinwire.sync.gradients.bucket import Bucket, BucketGradient
 from thinwire.sync.gradients.codec import BucketCodec, DenseCodec, LowRankCodec, dense_tiling
 from thinwire.sync.gradients.collectives import BucketReduction, ShardReduction, Swap
@@ -57,11 +57,10 @@ class SenderBucket:
         self._budget = budget
         self._workspace = workspace
         self._senders = senders
-        self._tiling = dense_tiling(bucket)
+        # For each piece, the rank that gets its first tile, modulo the number of ranks.
+        self._first_owners = host.ints(numbers)[self.tensors]
         self._dense_shards: dict[int, range] = {}
         self._codecs: dict[float, BucketCodec] = {}
-        if senders.size() >= MIN_OWNERS:
-            self._sort_by_owner(host.ints(numbers)[self.tensors])
 
     def gradients(self, of_ddp_bucket: Sequence[Tensor]) -> list[Tensor]:
         """Returns the gradient of each piece's tensor."""
@@ -87,20 +86,20 @@ class SenderBucket:
     def _new_codec(self, bits: float) -> BucketCodec:
         if is_low_rank(bits):
             return LowRankCodec(self.bucket, self._budget, self._workspace)
-        return DenseCodec(self.bucket, self._tiling, int(bits))
+        tiling = dense_tiling(self.bucket, int(bits))
+        if self._senders.size() >= MIN_OWNERS:
+            tiling, self._dense_shards = self._sorted_by_owner(tiling)
+        return DenseCodec(self.bucket, tiling, int(bits))
 
-    def _sort_by_owner(self, first_owners: Tensor) -> None:
-        """Gives the tiles of each piece to the ranks in turn, and orders them by their rank.
-
-        `first_owners` has, for each piece, the rank that gets its first tile, modulo N.
-        """
+    def _sorted_by_owner(self, tiling: Tiling) -> tuple[Tiling, dict[int, range]]:
+        """Gives each piece's tiles to the ranks in turn; returns them by rank, and the shards."""
         N = self._senders.size()
-        table = self._tiling.table
+        table = tiling.table
         pieces = table[:, TENSOR].contiguous()
         # The index of each tile within its piece. The table has a row per tile, sorted by piece.
         places = torch.arange(len(table), device=host.CPU) - torch.searchsorted(pieces, pieces)
-        owners = (first_owners[pieces] + places) % N
-        counts = host.ints([0] * N).index_add_(0, owners, table[:, BLOCKS]).tolist()
+        owners = (self._first_owners[pieces] + places) % N
+        blocks = table[:, BLOCKS] * table[:, SPAN]
+        counts = host.ints([0] * N).index_add_(0, owners, blocks).tolist()
         spans = pairwise(accumulate(counts, initial=0))
-        self._dense_shards = {rank: range(*span) for rank, span in enumerate(spans)}
-        self._tiling = self._tiling.sorted_by(owners)
+        return tiling.sorted_by(owners), {rank: range(*span) for rank, span in enumerate(spans)}

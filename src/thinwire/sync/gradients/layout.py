@@ -1,6 +1,9 @@
-"""Decides from the tensors' shapes how each of them is sent at a low-rank width.
+"""Decides from the tensors' shapes how each of them is sent.
 
-    a vector, or one of the smallest tensors    is rounded element by element, in 4 bits
+At every width, a thin tensor is *precise*: if it is rounded, it gets at least 8 bits. At a low-rank
+width,
+
+    a vector, or one of the smallest tensors    is rounded element by element
     a matrix, or a convolution's weight         is cut into tiles, each sent as two factors
     a large embedding table                     sends the rows that have changed most
 
@@ -23,7 +26,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from thinwire.base.private_apis.torch import has_gradient_hooks
-from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES, blocks_of
+from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES, blocks_of, precise_span
 from thinwire.sync.gradients.widths import DENSE_WIDTHS, FACTOR_BITS, LOW_RANK_WIDTHS
 
 NUMBER_BITS = FACTOR_BITS + 8 * SCALE_BYTES / BLOCK
@@ -34,12 +37,21 @@ MAX_EXCESS = 1.5
 """A model reaches a width if its bodies exceed that width's budget by at most this factor."""
 MIN_SIDE = 4
 """A thinner matrix is rounded, since even one pair of factors would take over a bit per element."""
+MIN_SCALED_ROW = BLOCK // 4
+"""Shorter rows share a weight in a body, as the elements of a vector do."""
+PRECISE_SHARE = 0.25
+"""Thin tensors are precise, from the smallest size up, for up to this share of all elements. In
+most models they hold less than 1%. In a LoRA, they hold half, and twice the bits would count."""
 MAX_ALIGNED_ROWS = 1 << 23
 """A matrix is rounded unless its row and block boundaries coincide within this many elements."""
 TILE_ROWS = 1024
-TILE_ENTRIES = 1 << 21
+TILE_ENTRIES = 3072 * 768
 """A tile has at most `TILE_ROWS` rows, or more rows if it stays within `TILE_ENTRIES` elements.
-That bounds its rank, and thereby the arithmetic per element."""
+That bounds its rank, and thereby the arithmetic per element. The parts of a matrix each repeat its
+right factors, and so lose more than the whole."""
+RANKS_PER_PRECISE_RANK = 8
+"""This share of a tile's factors, the leading ones, is precise. They hold most of a gradient, so in
+4 bits their rounding error would take the next step's rank, and add to Adam's second moment."""
 MIN_TABLE_ROWS = 2100
 """A smaller embedding is treated as a matrix: it may embed positions, and a step uses them all."""
 
@@ -52,12 +64,14 @@ class TensorShape(NamedTuple):
         is_table: whether the tensor is an embedding of which a step uses few rows.
         may_be_masked: whether a hook changes the gradient. It may set elements to 0, which
             low-rank factors would fill in.
+        is_precise: whether the tensor gets at least `PRECISE_BITS` if it is rounded.
     """
 
     rows: int
     columns: int
     is_table: bool = False
     may_be_masked: bool = False
+    is_precise: bool = False
 
     @staticmethod
     def of(shape: Sequence[int], is_table: bool = False) -> TensorShape:
@@ -79,6 +93,15 @@ class TensorShape(NamedTuple):
         return self.rows * self.columns
 
     @property
+    def is_thin(self) -> bool:
+        """Whether a body has no scales for the tensor's rows and columns.
+
+        Small elements then share their levels with large ones. They are rounded to 0 for many
+        steps, and then sent at once, after which Adam hardly moves them.
+        """
+        return self.rows < MIN_SIDE or self.columns < MIN_SCALED_ROW
+
+    @property
     def is_matrix(self) -> bool:
         """Whether the tensor can be sent in fewer bits than by rounding each element."""
         is_wide_enough = min(self.rows, self.columns) >= MIN_SIDE
@@ -89,6 +112,10 @@ class TensorShape(NamedTuple):
     def alignment(self) -> int:
         """The tensor can be split between buckets at each multiple of this number of elements."""
         return math.lcm(self.columns, BLOCK) if self.is_matrix else BLOCK
+
+    def span(self, bits: int) -> int:
+        """Returns how many blocks of a body each block of the rounded tensor takes."""
+        return precise_span(bits) if self.is_precise else 1
 
 
 def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> list[TensorShape]:
@@ -101,10 +128,34 @@ def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> li
         (tables if is_embedding else non_tables).update(map(id, layer.parameters(recurse=False)))
     # A table that is tied to an output layer has a gradient in every row.
     untied = tables - non_tables
-    return [
+    shapes = [
         TensorShape.of(p.shape, id(p) in untied)._replace(may_be_masked=has_gradient_hooks(p))
         for p in params
     ]
+    total = sum(shape.entries for shape in shapes)
+    thin = [(shape.entries, shape.entries) for shape in shapes if shape.is_thin]
+    max_precise = _largest_size_within(PRECISE_SHARE * total, thin)
+    return [
+        shape._replace(is_precise=shape.is_thin and shape.entries <= max_precise)
+        for shape in shapes
+    ]
+
+
+def _largest_size_within(limit: float, tensors: Iterable[tuple[int, int]]) -> int:
+    """Returns the largest size up to which all tensors together cost at most `limit`, or 0.
+
+    Each tensor is given by its size and its cost.
+
+    Example:
+        >>> _largest_size_within(10, [(1, 4), (2, 4), (3, 1), (3, 2)])
+        2
+    """
+    costs = Counter[int]()
+    for size, cost in tensors:
+        costs[size] += cost
+    sizes = sorted(costs)
+    totals = accumulate(costs[size] for size in sizes)
+    return max((size for size, sum_ in zip(sizes, totals, strict=True) if sum_ <= limit), default=0)
 
 
 def body_order(shapes: Sequence[TensorShape], tensors: Iterable[int]) -> list[int]:
@@ -127,18 +178,20 @@ class Budget(NamedTuple):
     def of(shapes: Sequence[TensorShape], bits: float) -> Budget:
         """Returns the budget of a model with these tensors, for a low-rank width."""
         total = sum(shape.entries for shape in shapes)
-        dense = sum(shape.entries for shape in shapes if not shape.is_matrix)
-        max_dense = 0
+
+        def numbers(shape: TensorShape) -> int:
+            return shape.entries * shape.span(FACTOR_BITS)
+
+        matrices = [shape for shape in shapes if shape.is_matrix]
+        dense = sum(numbers(shape) for shape in shapes if not shape.is_matrix)
         # Round matrices, too, from the smallest size up, while `DENSE_SHARE` of the bits suffices.
-        counts = Counter(shape.entries for shape in shapes if shape.is_matrix)
-        for entries, count in sorted(counts.items()):
-            if NUMBER_BITS * (dense + count * entries) > DENSE_SHARE * bits * total:
-                break
-            dense += count * entries
-            max_dense = entries
+        room = DENSE_SHARE * bits * total / NUMBER_BITS - dense
+        max_dense = _largest_size_within(room, [(each.entries, numbers(each)) for each in matrices])
+        dense += sum(numbers(shape) for shape in matrices if shape.entries <= max_dense)
+        factored = sum(shape.entries for shape in matrices if shape.entries > max_dense)
         # A model with many vectors exceeds the width rather than starve its matrices of bits.
         for_matrices = max(bits * total - NUMBER_BITS * dense, (1 - DENSE_SHARE) * bits * total)
-        return Budget(max_dense, min(1.0, for_matrices / max(1, total - dense)))
+        return Budget(max_dense, min(1.0, for_matrices / max(1, factored)))
 
     def is_dense(self, shape: TensorShape) -> bool:
         """Returns whether a tensor is rounded element by element."""
@@ -151,11 +204,11 @@ class Budget(NamedTuple):
         if tile.is_table:
             # Each row also costs one number as its mark, so very short rows exceed the width.
             return max(1, round(max(numbers - tile.rows, numbers / 2) / tile.columns))
-        sides = tile.rows + tile.columns
-        lower = max(1, int(numbers / sides))
+        affordable = int(numbers / (tile.rows + tile.columns))
+        lower = max(1, affordable - (affordable + 1) // (RANKS_PER_PRECISE_RANK + 1))
         # The factors fill whole blocks, which matters for a small tile.
-        ranks = lower + 1, lower
-        return min(ranks, key=lambda rank: abs(BLOCK * blocks_of(rank * sides) - numbers))
+        stacks = (Stack(0, 1, 0, tile, rank) for rank in (lower + 1, lower))
+        return min(stacks, key=lambda stack: abs(BLOCK * stack.tile_blocks - numbers)).kept
 
 
 class Stack(NamedTuple):
@@ -186,9 +239,15 @@ class Stack(NamedTuple):
         return self.kept * (rows + columns)
 
     @property
+    def precise_blocks(self) -> int:
+        """How many blocks at the start of each tile's numbers are precise."""
+        ranks = 0 if self.shape.is_table else self.kept // RANKS_PER_PRECISE_RANK
+        return ranks * (self.shape.rows + self.shape.columns) // BLOCK
+
+    @property
     def tile_blocks(self) -> int:
         """The number of blocks that each tile takes in a body."""
-        return blocks_of(self.tile_numbers)
+        return blocks_of(self.tile_numbers) + self.precise_blocks * (precise_span(FACTOR_BITS) - 1)
 
     @property
     def blocks(self) -> int:
@@ -215,7 +274,8 @@ class BucketLayout(NamedTuple):
     @staticmethod
     def of(shapes: Sequence[TensorShape], budget: Budget) -> BucketLayout:
         """Returns the layout of some tensors that are in `body_order`."""
-        dense_blocks = sum(blocks_of(shape.entries) for shape in shapes if budget.is_dense(shape))
+        rounded = filter(budget.is_dense, shapes)
+        dense_blocks = sum(blocks_of(shape.entries) * shape.span(FACTOR_BITS) for shape in rounded)
         stacks: list[Stack] = []
         start = 0
         for shape in (shape for shape in shapes if not budget.is_dense(shape)):

@@ -138,7 +138,7 @@ def pieces_of(tensor: int, shape: TensorShape, most: int = MAX_BUCKET) -> list[P
     def shape_of(entries: int) -> TensorShape:
         if shape.is_matrix:
             return shape._replace(rows=entries // shape.columns)
-        return TensorShape(1, entries)
+        return TensorShape(1, entries, is_precise=shape.is_precise)
 
     spans = pairwise([*starts, shape.entries])
     return [Piece(tensor, slice(start, stop), shape_of(stop - start)) for start, stop in spans]

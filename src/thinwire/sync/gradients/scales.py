@@ -1,4 +1,4 @@
-"""Chooses from the optimizer how a block's scale is fitted to its codes, at 3 bits or fewer.
+"""Chooses from the optimizer how a block's scale is fitted, at 3 bits or fewer and in factors.
 
 A block of 128 elements is sent as integer codes and one scale. The residual keeps the error.
 
@@ -16,8 +16,9 @@ from collections.abc import Iterable
 from torch.optim import Optimizer
 
 MIN_UNBIASED_BITS = 4
-"""From this width on, the added variance is under 2%, so the scale is always unbiased. The lag
-would compound where a gradient is rounded again by its owner, or as a product of two factors."""
+"""From this width on, the added variance is under 2%, so a rounded tensor's scale is unbiased. The
+lag would compound where its owner rounds it again. In a product of two factors, the variance is
+twice as large, so there the optimizer decides."""
 
 
 def needs_unbiased_scale(optimizers: Iterable[Optimizer | None]) -> bool:

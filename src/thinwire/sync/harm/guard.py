@@ -21,7 +21,7 @@ from thinwire.sync.reducer.frames import HarmReading
 
 LIMIT = 0.015
 """A width that costs more than this share of the loss is given up."""
-LIMIT_BELOW_ONE_BIT = 0.001
+LIMIT_BELOW_ONE_BIT = LIMIT / 10
 """Factors of a very low rank cost about ten times what a probe shows."""
 
 
@@ -39,7 +39,7 @@ NARROWINGS = (
     Narrowing(4, 3, max_rms=0.003),
     Narrowing(4, 1, max_rms=0.0015),
     Narrowing(3, 1, max_rms=0.004),
-    Narrowing(1, 0.5, max_rms=0.0004),
+    Narrowing(1, 0.5, max_rms=0.001),
 )
 """In descending order of `bits`."""
 MAX_ENERGY = 2.25

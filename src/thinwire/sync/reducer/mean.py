@@ -112,7 +112,6 @@ class GradientMean:
         self.residuals = new_residuals([p.numel() for p in params], self.device)
         parts = partition_in_order(self.shapes, order, least, most)
         self._buckets = [Bucket(pieces, self.residuals, is_unbiased) for _, pieces in parts]
-        self._tilings = [dense_tiling(bucket) for bucket in self._buckets]
         self.buckets = [tensors for tensors, _ in parts]
         self.entries = [bucket.entries for bucket in self._buckets]
         self.accumulations = [0] * len(self.buckets)
@@ -174,8 +173,7 @@ class GradientMean:
             workspace = Workspace(self.device)
             codecs = [LowRankCodec(bucket, budget, workspace) for bucket in self._buckets]
         else:
-            buckets = zip(self._buckets, self._tilings, strict=True)
-            codecs = [DenseCodec(bucket, tiling, int(bits)) for bucket, tiling in buckets]
+            codecs = [_dense_codec(bucket, int(bits)) for bucket in self._buckets]
         self._codecs = {bits: codecs}
         return codecs
 
@@ -348,10 +346,10 @@ class GradientMean:
         """Makes the gradients NaN, after an overflow on any machine. No residual changes."""
         self._side.join()
         prepare_gradients(self.params, ())
-        for index, (bucket, tiling) in enumerate(zip(self._buckets, self._tilings, strict=True)):
+        for index, bucket in enumerate(self._buckets):
             with self._writing(index, 1.0) as gradient:
                 # The sum of no bodies, times NaN, fills any number of tensors in one launch.
-                codec = DenseCodec(bucket, tiling, FACTOR_BITS)
+                codec = _dense_codec(bucket, FACTOR_BITS)
                 codec.apply(gradient, (), None, MeanScaling(1.0, math.nan))
 
     def _writing(self, bucket: int, weight: Weight) -> AbstractContextManager[BucketGradient]:
@@ -365,6 +363,10 @@ class GradientMean:
 
     def _on_device(self, body: Body | DeviceBody, codec: BucketCodec) -> Sections:
         return sections_of(body.to(self.device), codec.bits)
+
+
+def _dense_codec(bucket: Bucket, bits: int) -> DenseCodec:
+    return DenseCodec(bucket, dense_tiling(bucket, bits), bits)
 
 
 def in_float32(factor: float) -> float:
