@@ -28,9 +28,9 @@ which those are fastest. The guard's limits were chosen on the jobs with a star,
 synthetic jobs.
 
 *Loss over exact* is the held-out loss divided by that with exact gradients and the same seed: the
-geometric mean of the seeds, with its standard error. *At 16 bits* is the same figure for a width that
-does no harm, and shows how much a noisy job varies by chance. *Spread* is the highest exact loss of
-the seeds over the lowest. *Bits* is the mean width of all steps."""
+geometric mean of the seeds, with its standard error. *At 16 bits* is the same figure for a width
+that does no harm, and shows how much a noisy job varies by chance. *Spread* is the highest exact
+loss of the seeds over the lowest. *Bits* is the mean width of all steps."""
 
 
 def _ratio(row: Row, rows: Sequence[Row]) -> float:
