@@ -109,6 +109,17 @@ def test_an_untracked_secret_is_sent_only_by_its_own_name() -> None:
     assert ".env" in relative(listed(".env").files)
 
 
+def test_files_named_as_secrets_stay_behind_but_vocabularies_and_source_code_do_not() -> None:
+    secrets = {"secrets.yaml", "credentials.json", "token.txt", ".hf_token", "wandb_api_key.txt"}
+    secrets |= {"conf/secrets.prod.toml", "client_secret_12.apps.json", "me_accessKeys.csv"}
+    others = {"tokenizer.json", "tokens.txt", "added_tokens.json", "id_to_token.json", "tokens.py"}
+    others |= {"secrets.py", "secrets.example.yaml", "credentials/__init__.py", "secret_garden.txt"}
+    write(dict.fromkeys(secrets | others | {"secrets/wandb"}, ""))
+    listing = listed()
+    assert relative(listing.files) == others
+    assert relative(listing.secrets) == secrets | {"secrets"}
+
+
 def test_an_outer_link_is_followed_under_the_projects_patterns_and_an_inner_one_is_kept() -> None:
     outer = dict.fromkeys(
         ["../big/x", "../set/x", "../set/a.pt", "../set/raw/y", "../set/.env"], ""

@@ -6,6 +6,7 @@ environments, runs and secrets stay behind.
 
 from __future__ import annotations
 
+import os
 import re
 import stat
 from collections.abc import Iterable
@@ -24,7 +25,12 @@ LOGS = "thinwire-logs"
 _SECRET_NAME = re.compile(
     r"\.env(?!.*\.(example|sample|template|dist)$)([._-].*)?|.*\.env|\.envrc"
     r"|\.(netrc|pypirc|npmrc|git-credentials|ssh|aws|kaggle|gnupg)|kaggle\.json"
-    r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|.*\.(pem|key|ppk|p12|pfx)",
+    r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|.*\.(pem|key|ppk|p12|pfx)"
+    r"|\.(pgpass|s3cfg|boto)|rclone\.conf"
+    # A token needs a known prefix, since tokens.txt and id_to_token.json are vocabularies.
+    r"|((.*[._-])?(secrets?|credentials?|creds|passwords?|(api|access|secret|wandb)[_-]?keys?)"
+    r"|\.?token|(.*[._-])?(hf|huggingface|hub|wandb|github|gh|api|access|auth|bot)[_-]?token"
+    r"|client_secret_.*)(\.(local|dev|prod))?(\.(txt|json|ya?ml|toml|ini|cfg|conf|csv))?",
     re.IGNORECASE,
 )
 KEY_SIZES = range(40, 1 << 14)
@@ -40,7 +46,7 @@ class Listing:
         folders: the folders, of which some are empty.
         links: the target of each link that leads to another place in the project.
         ignored: the outermost paths that git excludes.
-        secrets: the untracked paths that seem to hold a password or a private key.
+        secrets: the untracked paths that seem to hold a password, a token or a private key.
     """
 
     files: dict[Path, Stamp] = field(default_factory=dict)
@@ -169,9 +175,9 @@ def _is_for_output(path: Path) -> bool:
 
 
 def is_secret_file(path: Path) -> bool:
-    """Returns whether a file seems to hold a password or a private key."""
+    """Returns whether a file seems to hold a password, a token or a private key."""
     if _SECRET_NAME.fullmatch(path.name):
-        return True
+        return not os.path.isfile(path / "__init__.py")  # A package is source code.
     with suppress(OSError):
         # A link to a secret is one, too. This also finds a cloud account's JSON file.
         if path.is_symlink() and _SECRET_NAME.fullmatch(path.resolve().name):
