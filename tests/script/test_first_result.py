@@ -1,10 +1,15 @@
 """The result of a first step tells another training from another precision."""
 
+import json
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
 
+from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
+from thinwire.script.join_mode.process import recipe
 from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult
 
 
@@ -64,3 +69,30 @@ def test_a_frozen_weight_that_a_library_has_emptied_matches_any() -> None:
     whole = fingerprints_of(model, ())["weight"]
     model.weight.data = torch.empty(0)
     assert may_be_same(whole, fingerprints_of(model, ())["weight"])
+
+
+def test_another_teacher_is_refused_unless_chance_may_explain_it(monkeypatch) -> None:
+    warned = []
+    monkeypatch.setattr(recipe, "warn_once", lambda name, _: warned.append(name))
+    result = result_of()
+
+    def with_teacher(changed: int, dtype=torch.float32, **fields) -> recipe.TrainingRecipe:
+        teacher = nn.ParameterList(torch.full([8], 0.3 + (n < changed)) for n in range(8))
+        found = fingerprints_of(teacher.to(dtype), ())
+        bases = {f"Teacher.{name}": [value] for name, value in found.items()}
+        return recipe.TrainingRecipe(
+            {}, [], first_results=(result._replace(bases=bases, **fields),)
+        )
+
+    def compare(other: recipe.TrainingRecipe) -> None:
+        recipe._compare(with_teacher(0), SimpleNamespace(is_numbered=False), 1, other)
+
+    with pytest.raises(ConfigError, match=r"differ from machine 1's, first Teacher\.0"):
+        compare(with_teacher(8))
+    compare(with_teacher(0, torch.bfloat16))
+    stored_without_bases = FirstResult(*json.loads(json.dumps(result[:-1])))
+    compare(recipe.TrainingRecipe({}, [], first_results=(stored_without_bases,)))
+    assert not warned
+    compare(with_teacher(1))
+    compare(with_teacher(8, seed=result.seed + 1))
+    assert warned == ["different-weights"] * 2

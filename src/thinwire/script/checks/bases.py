@@ -2,13 +2,15 @@
 
 kohya's adapters patch a base model that they do not contain, diffusers keeps its encoders beside
 the model, and a teacher is a separate module. It is unknown which of these affect the loss, so a
-difference only causes a warning, and no weights are replaced.
+difference causes a warning, and no weights are replaced. With synchronous steps, a machine that has
+loaded another checkpoint is refused; see join_mode/process/recipe.py.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from weakref import WeakValueDictionary
@@ -89,6 +91,16 @@ def differing(local: Bases, remote: Bases) -> list[str]:
     # One side may have an extra module, such as one that is not yet garbage collected.
     common = sorted(local.keys() & remote.keys())
     return [n for n in common if has_more(local[n], remote[n]) and has_more(remote[n], local[n])]
+
+
+def has_other_checkpoint(local: Bases, remote: Bases) -> bool:
+    """Returns whether at least a quarter of the compared tensors of some class differ.
+
+    Fewer may come from quantizing in another precision, or from a tensor that nothing initializes.
+    """
+    compared = Counter(label.partition(".")[0] for label in local.keys() & remote.keys())
+    changed = Counter(label.partition(".")[0] for label in differing(local, remote))
+    return any(4 * count >= compared[name] for name, count in changed.items())
 
 
 class BaseCheck(PostedCheck):

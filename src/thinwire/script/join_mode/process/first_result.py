@@ -21,6 +21,7 @@ from thinwire.base.global_rngs import HOST_RNGS
 from thinwire.base.heap import reachable_from_stack
 from thinwire.base.private_apis.torch import dtype_of_output, is_capturing
 from thinwire.local_steps.worker.held import training_in
+from thinwire.script.checks.bases import Bases
 from thinwire.script.join_mode.split.graph import Output, outputs_before
 from thinwire.sync.reducer.checksums import are_finite, is_dense
 from thinwire.sync.state.drift import sample_of
@@ -81,6 +82,7 @@ class FirstResult(NamedTuple):
         random_numbers: a checksum of the generators' states after the step's backward passes.
         loss: the loss of the first backward pass.
         gradients: a sample of the gradient of each of the last trained matrices.
+        bases: the result of `bases_beside` at step 0 of synchronous steps; otherwise empty.
     """
 
     step: int
@@ -91,6 +93,7 @@ class FirstResult(NamedTuple):
     random_numbers: int
     loss: float
     gradients: Sequence[Sequence[float]]
+    bases: Bases = {}  # noqa: RUF012
 
     @staticmethod
     def of(

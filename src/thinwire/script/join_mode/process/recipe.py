@@ -39,6 +39,7 @@ from thinwire.coordination.store.calls import (
 from thinwire.coordination.store.layout import numbers
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
+from thinwire.script.checks.bases import differing, has_other_checkpoint
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.first_result import FirstResult, are_equal
@@ -65,6 +66,10 @@ BETWEEN_SYSTEMS = (
 OTHER_BEHAVIOR = (
     "No file explains that, so look at environment variables and installed packages. If the script "
     "draws from a generator that has no seed, seed it"
+)
+OTHER_BASE = (
+    "the frozen weights outside the trained model differ from machine {}'s, first {}. Load the "
+    "same teacher, encoder or base model on all machines, or seed it if it is random"
 )
 
 
@@ -158,12 +163,12 @@ class TrainingRecipe(NamedTuple):
         has_other_system = self._other_system(other) is not None
         if has_other_system and self._has_other_order(other):
             return "the training data lists the same files in another order"
-        differing, compared = differing_samples(self.probe, other.probe)
-        half_differ = compared > 0 and 2 * differing >= compared
+        unequal, compared = differing_samples(self.probe, other.probe)
+        half_differ = compared > 0 and 2 * unequal >= compared
         # Line ends and encodings may change only some samples.
-        if half_differ or (differing and has_other_system):
+        if half_differ or (unequal and has_other_system):
             return (
-                f"{differing} of {compared} samples of the training data have different content, "
+                f"{unequal} of {compared} samples of the training data have different content, "
                 "as when a list of files is not sorted"
             )
         for own, result in product(self.first_results, other.first_results):
@@ -287,6 +292,14 @@ def _compare(
         )
     if machine == 0 and (refusal := recipe.inputs.refusal(other.inputs, recipe.probe, other.probe)):
         raise ConfigError(f"this machine is refused, since it differs from machine 0: {refusal}")
+    for own, result in product(recipe.first_results, other.first_results):
+        if labels := differing(own.bases, result.bases):
+            text = OTHER_BASE.format(machine, labels[0])
+            # With other seeds, a harmless module differs, too, such as a copy of the new model.
+            is_seeded_alike = own.seed == result.seed and are_equal(own.weights, result.weights)
+            if is_seeded_alike and has_other_checkpoint(own.bases, result.bases):
+                raise ConfigError(f"this machine is refused, since {text}")
+            warn_once("different-weights", text)
     if arguments:
         warn_once("machines-differ", f"the arguments differ from machine {machine}'s: {arguments}")
     for own in recipe.first_results[:1]:

@@ -20,6 +20,7 @@ from thinwire.coordination.machine.inputs import needed_files
 from thinwire.coordination.state.phases import has_rounds
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
+from thinwire.script.checks.bases import bases_beside
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.process.first_result import FirstLoss, FirstResult, are_equal
 from thinwire.script.join_mode.process.host_inputs import HostInputs
@@ -83,6 +84,9 @@ class TrainingCheck:
             is_whole = self._data.division.splits_steps and self._data.policy.begins_whole
             batch_digest = self._data.samples.first_digest if is_whole else 0  # 0: not comparable.
             result = FirstResult.of(optimizer, models, steps, batch_digest, self._first_loss)
+            # Later, a separate module may be a moving average, which differs on a late machine.
+            if not (steps or number or self._data.policy.takes_local_steps):
+                result = result._replace(bases=bases_beside(optimizer, models, resumes=False))
             recipe = recipe._replace(first_results=(result,))
             if started_machines() is not None and not (steps or number):
                 batch = self._data.samples.first_summary if is_whole else []
