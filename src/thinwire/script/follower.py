@@ -188,6 +188,7 @@ class ScriptFollower:
         self._has_thread_exit_hook = False
         self._pid = os.getpid()
         self._without_rounds = WithoutRounds()
+        self._synchronous_steps = 0
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._times_replaced: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         # Why each optimizer that takes turns with another on the same parameters has no rounds.
@@ -220,7 +221,7 @@ class ScriptFollower:
         is_counted = self.ignores_steps or bool(self.plain)
         if not is_counted and self._without_rounds.loses_steps(optimizer, self.rounds):
             self._recover(optimizer)
-        elif self._without_rounds.trains_alone(optimizer, self.rounds):
+        elif self._without_rounds.trains_alone(optimizer, self.rounds, self._synchronous_steps):
             self.world.trains_alone(optimizer)
         with OWN_TIME:
             self.step_begins(optimizer)
@@ -310,6 +311,7 @@ class ScriptFollower:
         if (synchronous := self.synchronous.get(optimizer)) is not None:
             if not only_makes_state(optimizer):
                 synchronous.step_begins(optimizer)
+                self._synchronous_steps += 1
             return True
         if (deferred := self.deferred.get(optimizer)) is None:
             return False

@@ -92,11 +92,15 @@ class WithoutRounds:
         entry.counted = _step_counts(rounds_on(optimizer, running))
         return entry.counted == before
 
-    def trains_alone(self, optimizer: Optimizer, running: Sequence[ScriptRounds]) -> bool:
+    def trains_alone(
+        self, optimizer: Optimizer, running: Sequence[ScriptRounds], synchronous_steps: int
+    ) -> bool:
         """Counts a step, and returns True once if unshared tensors keep training with the model."""
         entry = self._entries.get(optimizer)
         if entry is None or entry.reason is not Reason.NOT_SHARED:
             return False
         entry.steps += 1
+        counted = [*_step_counts(running), (0, synchronous_steps)]
+        entry.counted = counted if entry.steps == 1 else entry.counted
         # The optimizer of an adversarial attack takes all its steps between two steps of the model.
-        return entry.steps == LASTING_STEPS and _step_counts(running) != entry.counted
+        return entry.steps == LASTING_STEPS and counted != entry.counted
