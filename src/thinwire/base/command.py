@@ -27,6 +27,8 @@ SETTINGS = (
 """The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
 ON_ROUNDS: list[Callable[[Any], None]] = []
 """Callbacks of `thinwire run`, called with each `LocalSGD` of this process, however it is made."""
+UPLOAD_VETOES: list[Callable[[], bool]] = []
+"""In join mode, an upload to the Hugging Face Hub is skipped if one of these returns True."""
 ON_CONNECT: list[Callable[[], None]] = []
 """Callbacks of `thinwire run`, called when a script calls `connect` and so needs no patches."""
 

@@ -84,6 +84,13 @@ def in_tracker(module: Any) -> None:
     patches[module.__name__](module)
 
 
+def in_hub(module: Any) -> None:
+    """Lets a machine that has joined late leave its uploads to another machine."""
+    from thinwire.script.libraries import trackers
+
+    trackers.skip_hub_uploads(module, is_conditional=True)
+
+
 def in_keras(module: Any) -> None:
     """Lets `ScriptFollower` see the models that Keras saves with its torch backend."""
     if "torch" in sys.modules:

@@ -209,8 +209,9 @@ PATCHES = {
         ),
         Patch(
             "on a machine of `--hosts`, and in `thinwire plan`: `wandb.init`, MLflow's choice of a "
-            "server, the uploads of `huggingface_hub`, and `push_to_hub` of transformers",
-            "leave reports and uploads to the user's own machine",
+            "server, the uploads of `huggingface_hub`, and `push_to_hub` of transformers; those "
+            "uploads also on a late machine",
+            "leave reports and uploads to the user's own machine, or to an earlier one",
             "script.libraries.trackers:silence_wandb script.libraries.trackers:silence_mlflow "
             "script.libraries.trackers:skip_hub_uploads "
             "script.libraries.trackers:skip_model_pushes",

@@ -55,6 +55,8 @@ from thinwire.script.closing.closer import Closer, methods_called_by_script
 from thinwire.script.rounds import ScriptRounds
 
 TOPIC = "saved"
+LATE = "late"
+"""The topic on which a machine posts if its script has passed through steps without training."""
 HAS_NAN = "the last model that %s %d has saved holds NaN. Take an earlier checkpoint"
 END_TIMEOUT = 10.0
 """Seconds that a finished machine waits for the others. The last machine compares in any case."""
@@ -75,6 +77,7 @@ class SaveCheck:
 
     Attributes:
         board: the board shared with other machines; None on a rank that does not post its saves.
+        joined_at: the steps that the run had taken before this script began to train.
     """
 
     def __init__(self) -> None:
@@ -91,7 +94,7 @@ class SaveCheck:
         # The steps of the newest global model, of the whole run, and before this script's first.
         self._global_step = 0
         self._last_step = 0
-        self._joined_at = 0
+        self.joined_at = 0
         self._is_writing = False
         self._pid = os.getpid()
         self._last_line: Callable[[], None] = lambda: None
@@ -124,7 +127,9 @@ class SaveCheck:
 
     def has_joined_at(self, step: int) -> None:
         """Records the number of steps that the run had taken before this script began to train."""
-        self._joined_at = step
+        if self.board is not None and step and not self.joined_at:
+            self.board.post(LATE, str(step))
+        self.joined_at = step
 
     def follow_equal_weights(self, params: Sequence[Tensor], steps: Callable[[], int]) -> None:
         """Tracks the saves of parameters that equal the global model after every step.
@@ -169,7 +174,7 @@ class SaveCheck:
             written_at=self._global_step,
             checksum=0,
             sketch=sketch,
-            joined_at=self._joined_at,
+            joined_at=self.joined_at,
         )
         if checksums:
             # A file may hold more than the model, such as the optimizer's state.

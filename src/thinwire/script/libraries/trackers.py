@@ -2,6 +2,7 @@
 
 The user's own machine does both, once. The variables of cli/hosts/variables.py already silence the
 trackers, unless the script passes its own settings. Uploads have no such variable.
+A machine that has joined late may skip its uploads, too; see `UPLOAD_VETOES`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
+
+from thinwire.base.command import UPLOAD_VETOES
 
 HUB_WRITES = (
     "create_commit", "upload_file", "upload_folder", "upload_large_folder", "delete_file",
@@ -34,8 +37,11 @@ def silence_mlflow(mlflow: Any) -> None:
     client.__init__ = _with_argument(client.__init__, "tracking_uri", uri)
 
 
-def skip_hub_uploads(hf_api: Any) -> None:
-    """Makes the functions of `huggingface_hub.hf_api` return without changing a repository."""
+def skip_hub_uploads(hf_api: Any, is_conditional: bool = False) -> None:
+    """Makes the functions of `huggingface_hub.hf_api` return without changing a repository.
+
+    With `is_conditional`, only the calls that `UPLOAD_VETOES` forbid are skipped.
+    """
 
     def create_repo(_: object, repo_id: str, *args: Any, **kwargs: Any) -> Any:
         return hf_api.RepoUrl(repo_id)
@@ -46,7 +52,17 @@ def skip_hub_uploads(hf_api: Any) -> None:
         future.set_result(info)
         return future if run_as_future else info
 
+    def unless_vetoed(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return (commit if any(veto() for veto in UPLOAD_VETOES) else method)(*args, **kwargs)
+
+        return call
+
     replacements = {"create_repo": create_repo, **dict.fromkeys(HUB_WRITES, commit)}
+    if is_conditional:
+        methods = vars(hf_api.HfApi)
+        replacements = {n: unless_vetoed(methods[n]) for n in HUB_WRITES if n in methods}
     for name, replacement in replacements.items():
         setattr(hf_api.HfApi, name, replacement)
         setattr(hf_api, name, getattr(hf_api.api, name))  # The module has bound the old method.

@@ -185,6 +185,8 @@ def _patch_imported(name: str, module: "Any") -> None:
     try:
         from thinwire.script import prefix
     except ImportError as error:
+        if AWAITED[name] == "in_hub":  # A tool in another environment, such as `hf download`.
+            return
         text = (
             f"thinwire: {sys.executable} cannot import thinwire ({error}), so `thinwire run` "
             "changes nothing there. Install thinwire in the environment of the script"
@@ -223,5 +225,6 @@ def install() -> None:
         _hide_frames_at_ctrl_c()
         if '"launcher"' in options:
             __import__("atexit").register(_report_error)
+            AWAITED.setdefault("huggingface_hub.hf_api", "in_hub")
         if '"launcher"' in options or "THINWIRE_HOSTS" in os.environ:
             OpenedFiles.start()

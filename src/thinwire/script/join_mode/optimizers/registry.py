@@ -8,7 +8,7 @@ machines' updates after some local steps. In an *elastic* run machines come and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import partial
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -16,7 +16,8 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire.base.command import command_options
+from thinwire.base.command import UPLOAD_VETOES, command_options, started_machines
+from thinwire.base.log import LOG
 from thinwire.coordination.machine.inputs import read_files, report_inputs
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.origin import Origin, OriginCheck, name_of_run
@@ -60,6 +61,8 @@ from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.sync.state.states import Steps
+
+LATE_UPLOAD = "an upload is left to machine %d, since a late machine's best model may be wrong"
 
 
 class OptimizerRegistry:
@@ -345,10 +348,25 @@ class OptimizerRegistry:
         self._has_begun = True
         if self.data.machines > 1:
             self.follower.saves.compare_on(MachineBoard(own_identity(), launcher_channel()))
+            if started_machines() is None:  # With --hosts, only the listener can upload.
+                UPLOAD_VETOES.append(self._skips_upload)
         if (channel := launcher_channel()) is not None:
             begin_training(channel, own_training(), script_steps)
             report_inputs(channel, has_resumed=script_steps > 0)
             self.follower.saves.report_to(channel)
+
+    def _skips_upload(self) -> bool:
+        """Returns whether this machine has joined late, and another machine uploads instead."""
+        if self.reporter is None or not self.follower.saves.joined_at:
+            return False
+        active_machines: Container[int] = self.data.division.plans[-1].active_machines
+        if self.reporter.tracker.status.behind:  # The plan may not be the run's yet.
+            active_machines = range(self.data.machines)
+        # A trainer uploads in a thread, so the board needs a driver of its own.
+        board = MachineBoard(own_identity(), launcher_channel())
+        if machines := board.better_uploaders(active_machines):
+            LOG.info(LATE_UPLOAD, machines[0])
+        return bool(machines)
 
     def optimizer_ended(self) -> None:
         """Resets the state of the current training, unless another optimizer still trains."""

@@ -7,6 +7,7 @@ An *incarnation* is one start of a machine's command. A text from an earlier sta
 
 from __future__ import annotations
 
+from collections.abc import Container
 from contextlib import suppress
 from functools import cached_property
 
@@ -16,6 +17,7 @@ from thinwire.coordination.store.calls import Get, StoreCoroutine, replace_objec
 from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ThinwireError
 from thinwire.script.checks.board import Noticeboard
+from thinwire.script.checks.saves import LATE
 from thinwire.script.join_mode.process.store import open_driver
 
 
@@ -69,6 +71,18 @@ class MachineBoard(Noticeboard):
         if self._channel is None or not (view := self._channel.view()).is_connected:
             return set()
         return {machine for machine, peer in view.peers.items() if peer.state in RUNNING}
+
+    def better_uploaders(self, active_machines: Container[int]) -> list[int]:
+        """Returns the machines whose uploads take precedence over those of this late machine.
+
+        They have finished, or train among `active_machines`; one that stands by uploads nothing.
+        Of several late machines, the lowest uploads.
+        """
+        peers = {} if self._channel is None else self._channel.view().peers
+        late = {machine for machine in self.read(LATE) if machine > self.member}
+        training = {machine for machine in self.running() if machine in active_machines}
+        finished = {m for m, peer in peers.items() if peer.state == "finished" and not peer.is_old}
+        return [m for m in peers if m in (training | finished) - late and peers[m].first_step >= 0]
 
     def is_stopping(self) -> bool:
         return self._channel is not None and self._channel.was_signalled()
