@@ -92,7 +92,7 @@ def run(
         typer.Option(
             metavar="N",
             help="Wait for N machines, and start them together. Pass this on the first machine. "
-            "It is required if the script's steps cannot be split, and the data is then sharded.",
+            "With --batch keep, they shard the data of a script whose steps cannot be split.",
         ),
     ] = None,
     fresh: Annotated[
@@ -124,7 +124,8 @@ def run(
         typer.Option(
             metavar="gradients|updates",
             help="Exchange gradients in every step (synchronous steps), or updates every few "
-            "steps (local steps), which give a different model. The default is gradients.",
+            "steps (local steps), which give a different model. The default is gradients, but "
+            "updates for Slurm, numbered machines, a folder or a bucket.",
             rich_help_panel=TRAINING,
         ),
     ] = None,

@@ -23,8 +23,8 @@ The limit is `MAX_WHOLE_STEPS`, or `MIN_WHOLE_STEPS` if the steps take over `MAX
 CHANGED_BEFORE_MEAN = (
     "at step %d the script changed its gradients before they were averaged, so the change was "
     "based only on this machine's part. This happens at a later optimizer's first step, and at "
-    "a step with fewer backward passes than usual. To avoid it, clip with "
-    "torch.nn.utils.clip_grad_norm_"
+    "a step with fewer backward passes than usual, so it may recur in each epoch. To avoid it, "
+    "clip with torch.nn.utils.clip_grad_norm_"
 )
 
 
