@@ -48,7 +48,7 @@ def test_the_leading_factors_lose_less_than_4_bits_would(N, owners) -> None:
     left, right = torch.randn(2, 256, 256, generator=draw)
     matrix = left * 0.4 ** torch.arange(256) @ right
     (found,) = mean_of([matrix], 1, N, owners)
-    assert (found - matrix).norm() < 0.05 * matrix.norm()  # In 4 bits, the error is about 0.15.
+    assert (found - matrix).norm() < 0.05 * matrix.norm()  # In 4 bits, the error is 0.14.
 
 
 @pytest.mark.parametrize("bits", LOW_RANK_WIDTHS)
