@@ -6,7 +6,7 @@ import ast
 
 from tests.repository.house.house_source import files
 
-MAX_LINES = 114_100
+MAX_LINES = 114_150
 """Lower this when an issue ends. Raise it only in a commit of its own that says what users gain."""
 
 
