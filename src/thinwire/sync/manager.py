@@ -100,8 +100,7 @@ class Manager:
         # Of several optimizers, the one with the largest gradient decides how few bits are useful.
         self._largest_entries = 0
         self._reachable_bits = 0.0
-        setup.driver.offline_after = OFFLINE_AFTER
-        setup.driver.has_joined = True
+        setup.driver.mark_joined(OFFLINE_AFTER)
         setup.driver.logs_slow_calls = True
 
     @property

@@ -92,7 +92,7 @@ class _Probe:
         system.start_thread(self._run, "thinwire-probe")
 
     @property
-    def is_lost(self) -> bool:
+    def is_down(self) -> bool:
         """Whether the port has refused the last call, or has not answered for long."""
         is_silent = self._system.monotonic() - self._answered_at > ANSWER_TIMEOUT
         return self.answer == "failed" or is_silent
@@ -100,7 +100,7 @@ class _Probe:
     @property
     def is_serving(self) -> bool:
         """Whether the port has recently said that it serves the run."""
-        return self.answer == "serves" and not self.is_lost
+        return self.answer == "serves" and not self.is_down
 
     def close(self) -> None:
         self._is_closed.set()
@@ -124,7 +124,12 @@ class Failover:
 
     The launcher calls `start` before each start of its command, and `close` at its own end. In
     between, the supervisor calls `update`. A background thread makes the decisions, and the store's
-    client follows them by calling `deputy`.
+    client follows them by calling `deputy`. The machine is in one of these states:
+
+        at the listener   `_deputy` is None
+        at a deputy       `_deputy` is another machine's port
+        deputy            `_deputy.is_own`: this machine serves the run
+        searching         `_lost_at` is set: the port of one of the first two states is given up
 
     Args:
         listener: the listener's HOST:PORT.
@@ -155,7 +160,7 @@ class Failover:
         return self._deputy
 
     @property
-    def is_serving(self) -> bool:
+    def is_deputy(self) -> bool:
         """Whether this machine is a deputy."""
         return self._deputy is not None and self._deputy.is_own
 
@@ -178,7 +183,7 @@ class Failover:
             may_open: whether the script allows a port for other machines.
         """
         self._may_serve = may_serve
-        if self.is_serving:
+        if self.is_deputy:
             self.addresses = self._port.announce(is_needed=False)
         else:
             is_needed = len({*self._run_registry.seen, self._machine}) > 2
@@ -192,9 +197,9 @@ class Failover:
                 waits for the other machines. Otherwise they find another deputy.
         """
         # A run that ends at the listener has stored its latest state there.
-        keeps_states = self.is_serving or not has_ended
+        keeps_states = self.is_deputy or not has_ended
         try:
-            if has_ended and self.is_serving:
+            if has_ended and self.is_deputy:
                 self._serve_others()
         finally:
             self._is_closed.set()
@@ -212,7 +217,7 @@ class Failover:
         wait_log = WaitLog()
         start_time = self._system.monotonic()
         with suppress(OSError, ConfigError):
-            while self.is_serving and (clients := self._clients()):
+            while self.is_deputy and (clients := self._clients()):
                 wait_log.remind(start_time, self._system.monotonic(), clients, "to end")
                 self._system.sleep(timing.HEARTBEAT_INTERVAL / 10)
                 registry.poll()
@@ -252,28 +257,28 @@ class Failover:
             self._lost_at = None
             return
         machines = self._machines_by_port()
-        if (target := self._better_port(machines, is_suspect, now)) is not None:
+        if (target := self._search_ports(machines, is_suspect, now)) is not None:
             machine = machines[target]
             self._move_to(None if machine == LISTENER else Deputy(target), machine)
         elif self._lost_at is not None and self._may_serve:  # Rule 3: no port serves the run.
             lower_ports = [t for t, m in machines.items() if LISTENER < m < self._machine]
-            are_all_lost = all(t in self._probes and self._probes[t].is_lost for t in lower_ports)
-            if are_all_lost or now - self._lost_at > HEAD_START:
+            are_all_down = all(t in self._probes and self._probes[t].is_down for t in lower_ports)
+            if are_all_down or now - self._lost_at > HEAD_START:
                 self._serve()
 
-    def _better_port(self, machines: dict[str, int], is_suspect: bool, now: float) -> str | None:
+    def _search_ports(self, machines: dict[str, int], is_suspect: bool, now: float) -> str | None:
         """Probes the ports, and updates `_lost_at`. Returns the port to move to, if any."""
         current = self._listener if self._deputy is None else self._deputy.target
         current_machine = self._machine
-        if not self.is_serving:  # A deputy that no heartbeat names is added, as the last choice.
+        if not self.is_deputy:  # A deputy that no heartbeat names is added, as the last choice.
             current_machine = machines.setdefault(current, timing.MAX_MACHINES)
-        is_alone = self.is_serving and not self._has_been_joined()
+        is_alone = self.is_deputy and not self._has_been_joined()
         is_searching = is_alone or is_suspect or self._lost_at is not None
         # While the current port works, only it and the ports that are preferred to it are probed.
         self._probe({t: m for t, m in machines.items() if is_searching or m <= current_machine})
         serving = sorted((machines[t], t) for t, probe in self._probes.items() if probe.is_serving)
 
-        is_lost = not self.is_serving and self._is_lost(self._probes[current])
+        is_lost = not self.is_deputy and self._must_give_up(self._probes[current])
         if not is_lost:
             self._lost_at = None
         elif self._lost_at is None:
@@ -284,13 +289,13 @@ class Failover:
                 return target
         return None
 
-    def _is_lost(self, probe: _Probe) -> bool:
+    def _must_give_up(self, probe: _Probe) -> bool:
         """Returns whether the port that has served the run so far must be given up."""
         if probe.answer == "declines":
             return True
         # On a congested link, a new call may take long while the launcher's session still works.
         timeout = SUSPECT_AFTER + (0.0 if probe.answer == "failed" else ANSWER_TIMEOUT)
-        return probe.is_lost and self._run_registry.store.seconds_unheard() > timeout
+        return probe.is_down and self._run_registry.store.seconds_unheard() > timeout
 
     def _machines_by_port(self) -> dict[str, int]:
         """Returns the machine number of each port of another machine that could serve the run."""
@@ -342,17 +347,14 @@ class Failover:
         self._move_to(Deputy(self.addresses.own, is_own=True), self._machine)
 
     def _move_to(self, deputy: Deputy | None, machine: int) -> None:
-        """Switches this machine to another port's store, and logs the switch.
-
-        If this machine was a deputy, it stops serving the run. If the previous port no longer
-        answers, that port's machine is reported to the registry as lost.
+        """Switches this machine to another port's store, and logs the switch. A deputy resigns.
 
         Args:
             deputy: the port that serves the run from now on; None for the listener.
             machine: the number of that port's machine, for the log.
         """
         lost_machines = self._lost_machines()
-        if self.is_serving:
+        if self.is_deputy:
             with suppress(OSError):
                 self._port.store().remove([DEPUTY, RUN])
         self._run_registry.store_moves(lost_machines)
@@ -372,7 +374,7 @@ class Failover:
     def _lost_machines(self) -> list[int]:
         """Returns the machines that have the current port, if that port no longer answers."""
         deputy = self._deputy
-        if self._lost_at is None or (deputy and not self._probes[deputy.target].is_lost):
+        if self._lost_at is None or (deputy and not self._probes[deputy.target].is_down):
             return []
         return [
             machine

@@ -63,10 +63,13 @@ class Heartbeat:
         by_port: whether the machine's command reaches the run through a listener.
         peer_port: the HOST:PORT at which other machines can call this one; "" if they cannot.
         sent, received: the bytes sent and received over the machine's link since this start.
-        first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`, which like
-            `Status` is in coordination/machine/channel.py.
-        transfer, upload, H, left_out, trains, alone, unpublished_step, behind, exchange,
-            compression: see `Status`.
+        holds: the store folders of the models that the machine has for its rounds.
+        trains: if steps are split, the store folder of each optimizer that trains or is about to.
+        alone: the store folders of the optimizers whose newest model is only on this machine.
+        behind: the number of steps by which the run is ahead of the script.
+        idle_at: the step at which the script has been paused for a long time; otherwise 0.
+        first_step, has_rounds, listens, is_transferring: see `Peer` in machine/channel.py.
+        transfer, upload, H, left_out, unpublished_step, exchange, compression: see `Status` there.
     """
 
     state: State = "starting"

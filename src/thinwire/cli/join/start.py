@@ -32,7 +32,7 @@ from thinwire.cli.join.host import Admission, Claim, Command, Host
 from thinwire.cli.join.options import JoinOptions
 from thinwire.cli.join.registry import HEARTBEATS, SILENCE_TIMEOUT, Registry, Version
 from thinwire.cli.join.shutdown import Shutdown
-from thinwire.cli.join.stored_run import CANNOT_RENAME, describe_change, replace_if_unused
+from thinwire.cli.join.stored_run import CANNOT_RENAME, describe_change, raise_if_unused
 from thinwire.cli.join.supervisor import Intervals, Supervisor
 from thinwire.cli.old_runs import cannot_move
 from thinwire.cli.signals import Interrupted
@@ -324,7 +324,7 @@ class Start:
             "stopped", REASON_TO_REPLACE if replaces else REASON_TO_FOLLOW, timing.TAKEOVER_TIMEOUT
         )
         if replaces:
-            replace_if_unused(self._options, registry, change)
+            raise_if_unused(self._options, registry, change)
             return
         LOG.info("another machine is starting a new experiment; the command restarts to join it")
         await_new_run(

@@ -3,6 +3,8 @@
 A *heartbeat* is a machine's status in the run's store. Through the *channel*, a shared folder, the
 thread reads the script's `Status`, and passes it a `ClusterView` of the other machines. A *deputy*
 is a machine that serves the store while the listener does not answer; see failover.py.
+In a `Status`, `taken` counts the steps of the script's process, and `first_step` is -1 until the
+script begins. `holds` lists the models that it has for rounds, and `trains` its split optimizers.
 """
 
 from __future__ import annotations
@@ -48,6 +50,8 @@ IDLE_REFRESH = 120.0
 """Seconds between two full reads, and between two history writes, while requests are minimized."""
 STEADY_BEATS = 3
 """After this many heartbeats in one state, the status is read only twice per heartbeat."""
+UNREADABLE_RUN = -1
+"""Stands for the seed of a stored run that has another size or key."""
 
 
 class Intervals(NamedTuple):
@@ -126,7 +130,8 @@ class Supervisor:
 
         self._backup: dict[str, bytes] = {}
         self._store_was_lost = False
-        # False after `end`, and while the store holds another run or has reassigned this number.
+        # False after `end`, and after `_restart`, which a reassigned machine number causes.
+        # Also False while the store holds another run, until this run is restored.
         self._may_write = True
         self._thread: Thread | None = None
         self._wake = threading.Event()
@@ -211,10 +216,7 @@ class Supervisor:
     # This machine's heartbeat.
 
     def _measure(self, now: float) -> None:
-        """Updates the next heartbeat from the script's status, without writing it to the store.
-
-        It also checks whether the script hangs, and records events in the machine's history.
-        """
+        """Updates the next heartbeat without sending it, checks for a hang, and records events."""
         status = self._status = self._channel.status() or self._status
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
         previous = self._heartbeat
@@ -414,7 +416,8 @@ class Supervisor:
         try:
             stored_seed = registry.stored_seed()
         except ConfigError:
-            stored_seed = -1  # The store holds a run of a different size.
+            stored_seed = UNREADABLE_RUN
+        has_run = stored_seed is not None
         if stored_seed == registry.seed:
             if not (self.restart_reason or self._final_state):
                 self._may_write = True  # Another machine may have restored the run in the meantime.
@@ -425,9 +428,9 @@ class Supervisor:
                     self._store_was_lost = True
         elif has_trained:
             # A folder without any run may be a mount that has dropped, and will return.
-            if stored_seed is not None or registry.store.restarts:
-                self._may_write = self._restore_store() or stored_seed is None
-        elif stored_seed is not None:
+            if has_run or registry.store.restarts:
+                self._may_write = self._restore_store() or not has_run
+        elif has_run:
             self._restart(
                 "another machine has restored the run that it is training, so the command restarts "
                 "and continues that run. For a new run, stop all machines first"

@@ -168,6 +168,11 @@ class Driver:
         self._warned_of_outage_at: float | None = None
         self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 
+    def mark_joined(self, offline_after: float) -> None:
+        """Sets `has_joined`, so that refused calls are retried, and sets `offline_after`."""
+        self.has_joined = True
+        self.offline_after = offline_after
+
     def drive[R](self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the store calls that a coroutine yields, and returns its result.
 

@@ -220,7 +220,7 @@ class Closer:
         if is_needed:
             if not in_step and self._must_keep_model():
                 return False
-            if self._vote is not None and not self._vote.passes():
+            if self._vote is not None and not self._vote.cast_and_wait():
                 return False
             self._watch.stop()
             rounds.run_closing_round(in_step)

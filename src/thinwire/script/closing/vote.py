@@ -1,8 +1,13 @@
 """Lets the ranks of a process group agree that all of them run a closing round.
 
-A rank cannot decide that alone: its loader may be shorter than the others', or it may be the only
-rank that saves the model. So the ranks vote in the group's store, under a key that names their
-current step. The first decision that is written there binds all ranks.
+A *closing round* exchanges updates early, at the end of an epoch or of the training. A rank cannot
+decide on one alone: its loader may be shorter than the others', or only it may save the model.
+So the ranks vote in the group's store, under a KEY that names their current step:
+
+    KEY/votes           each rank that votes adds 1
+    KEY/veto            set by a rank that refuses the round
+    KEY                 "yes" from the last voter, or "no" from one that gives up; the first counts
+    thinwire/end/NAME   the decision on the final round, from a rank whose script ends (ending.py)
 """
 
 from __future__ import annotations
@@ -22,9 +27,9 @@ class Vote:
     """Holds votes on closing rounds among the ranks of one optimizer.
 
     Args:
-        peers: the ranks that vote.
+        peers: the ranks that vote. Their `guard` tells whether a rank waits in an ordinary round.
         optimizer: the optimizer's index among the optimizers of the ranks' DDP wrapper.
-        runner: this rank's round runner.
+        runner: counts this rank's rounds (`begun`), and its steps since the last one (`local`).
 
     Attributes:
         failures: how many votes have ended without a round.
@@ -52,8 +57,8 @@ class Vote:
                 return bool(store_of(group).check([f"{self._key}/votes"]))
         return False
 
-    def passes(self) -> bool:
-        """Votes for a round at this step, and returns whether all ranks have done so in time."""
+    def cast_and_wait(self) -> bool:
+        """Votes for a round, and blocks. Returns whether all ranks have voted for it in time."""
         group = self._peers.group
         key = self._key
         if key == self._last_key or not is_known(group):

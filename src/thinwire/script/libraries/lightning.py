@@ -236,7 +236,7 @@ class JoinedCallback:
         if isinstance(skipper, StepSkipper):
             if skipper.rounds is not rounds:
                 return
-            get_step_counter(rounds).lead(skipper, self._pace.total)
+            get_step_counter(rounds).set_skipper_scale(skipper, self._pace.total)
         step_before = trainer.global_step
         self._pace.skip()
         if self._windows is not None and trainer.global_step > step_before:

@@ -208,7 +208,7 @@ class JoinedCallback:
             self._pace = Pace(self._trainer, skipper)
         rounds = newest_rounds()
         if isinstance(skipper, StepSkipper):
-            get_step_counter(rounds).lead(skipper, state.max_steps)
+            get_step_counter(rounds).set_skipper_scale(skipper, state.max_steps)
         step_before = state.global_step
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)

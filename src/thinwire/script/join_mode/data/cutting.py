@@ -1,4 +1,9 @@
-"""Chooses how the steps of one sweep are split, and whether its batches are cut."""
+"""Chooses how the steps of one sweep are split, and whether its batches are cut.
+
+A *sweep* is one iteration over a loader. Its *cut* names the unit that the machines divide: it is
+"micro-batch" or "sample" within each step, or "batch" if the steps cannot be split.
+A loader is *declared* if a trainer has named it as its training loader.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +21,17 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, is_read_by_trainer
 class SweepCut:
     """Holds the cut of one sweep.
 
+    The order of calls is `choose` (repeatable), `choose_anew`, `confirm`; `stop` may come any time.
+
     Args:
         data: the objects that follow the script's data.
         role: the role of the sweep's loader.
         guess: tells whether the sweep trains.
-        first: the sweep's first slot, whose length counts the loader's batches.
+        first: the *slot* of the first batch: its epoch, its index, and the batches per epoch.
         knows_places: False if another machine may give the same batch another index.
 
     Attributes:
-        cut: how the steps are split; None if the sweep is sharded, or if that is not known yet.
+        cut: how the steps are split; None until that is chosen, and always if they are not split.
         cutter: cuts each batch to this machine's samples; None if batches stay whole.
     """
 
@@ -47,15 +54,15 @@ class SweepCut:
         self._counts_at_start = data.activity.counts
 
     def choose(self) -> None:
-        """Finds out whether the sweep is split if it trains, and how; unless that is known."""
+        """Sets the cut if there is none yet, and the sweep's steps would be split in training."""
         division = self._data.division
         role = self._role
         if self.cut is None and division.divides(role):
             with one_search():
                 if division.is_split(role):
-                    self._choose()
+                    self._set_cut()
 
-    def _choose(self) -> Cut:
+    def _set_cut(self) -> Cut:
         role = self._role
         cut = self.cut = self._choice.cut_for(role, is_final=True)
         self._choice.sweep_begins(role, cut)
@@ -85,7 +92,7 @@ class SweepCut:
 
     def choose_anew(self) -> None:
         """Chooses the cut again before the first batch, once the batches' size is known."""
-        cut = self._choose()
+        cut = self._set_cut()
         if cut.unit != "batch":
             self._data.step_sampler.use_cut(cut)
         elif self._data.activity.counts.steps:

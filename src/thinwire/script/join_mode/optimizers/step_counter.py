@@ -6,8 +6,12 @@ steps that each machine takes in the same time, and the run's *plan* sets it. Th
     machine step    one step that this machine's optimizer takes
     run step        one step of the fastest machine; rounds and `PositionInRun` count these
     trainer step    one step by the count of this machine's trainer, such as Lightning's
+    script step     one step of the script's progress; a machine step, unless `scale` is above 1
 
+With the ratio (2, 1), each step of machine 1 is 2 run steps. It is also 2 script steps if the
+script counts epochs over shards, which then end in half as many steps. Otherwise it is 1.
 A *round* is the exchange of updates after some steps, and a *sweep* is one iteration over a loader.
+`runner.until_meeting` counts the run steps until the ranks next begin or apply a round together.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction
 from threading import current_thread, main_thread
+from typing import NamedTuple
 
 from thinwire.algorithm.default_method.non_iid import Skew
 from thinwire.algorithm.step_report import StepReport
@@ -47,6 +52,13 @@ from thinwire.trainers.follow import StepSkipper
 
 def _store(plans: Sequence[Plan]) -> None:
     training_driver().drive(unless_stopped(store_plans(plans)))
+
+
+class StepCount(NamedTuple):
+    """One machine step, converted to run steps and to script steps."""
+
+    run_steps: int
+    script_steps: int
 
 
 class StepCounter:
@@ -89,7 +101,7 @@ class StepCounter:
         self._batch_counts: Counter[int] = Counter()
         self._batches_fetched = 0
         self._may_advise = not protocol.phase.folder and rounds.worker.site.rank == 0
-        self._unread: list[int] = []
+        self._unread: list[int] = []  # [epoch, position] from `_first_unread`; [] if unknown.
         # A copy, since an overlapped round runs in a thread, and ends at another step on each rank.
         self._position = PositionInRun()
         self._is_shortened = False  # Whether sharding reduces the number of steps.
@@ -118,7 +130,7 @@ class StepCounter:
 
     @property
     def scale(self) -> Fraction | None:
-        """The run steps per step of the script; None while a trainer cannot know that yet."""
+        """The script steps per machine step; None while a trainer cannot know that yet."""
         data = self._data
         if self.speed in (0, 1):
             return Fraction(1)
@@ -132,14 +144,14 @@ class StepCounter:
         """Whether other machines train on the samples of the present step."""
         return self._split is not None and self._split.is_idle
 
-    def lead(self, skipper: StepSkipper, last_step: float) -> None:
+    def set_skipper_scale(self, skipper: StepSkipper, last_step: float) -> None:
         """Gives `scale` to the skipper of a trainer that ends at the trainer step `last_step`."""
         self.last_trainer_step = int(last_step) if 0 < last_step < math.inf else 0
         # Skips of up to two machine steps are usual, and are not logged.
         skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
 
-    def count_step(self) -> tuple[int, int]:
-        """Counts a machine step. Returns its run steps, and the steps that the script counts."""
+    def count_step(self) -> StepCount:
+        """Counts a machine step, and converts it to the other units."""
         data = self._data
         if self._loop_counts_epochs is None and data.activity.fit is None:
             self._loop_counts_epochs = counts_epochs()
@@ -152,7 +164,7 @@ class StepCounter:
                 self._advise_on_batch_size(latest, total_steps)
         if not self._ratio[data.machine]:
             # Without a share, this step makes a round due, in which the machine waits for the end.
-            return runner.until_meeting, 1
+            return StepCount(run_steps=runner.until_meeting, script_steps=1)
         run_steps = self._step_weights.next()
         self._position.count(run_steps)
         script_steps = run_steps if (self.scale or 1) > 1 else 1
@@ -164,7 +176,7 @@ class StepCounter:
                 run_steps = min(run_steps, math.ceil(max(newest) / newest[data.machine]))
         if runner.until_meeting <= run_steps:  # Later, the sweep may no longer exist.
             self._unread = self._first_unread(latest)
-        return run_steps, script_steps
+        return StepCount(run_steps, script_steps)
 
     def _follow_data(self, latest: OpenSweep | None) -> None:
         """Records a machine step's batches, and follows changes of the plan and the sharding."""
@@ -277,6 +289,7 @@ class StepCounter:
     def _first_unread(self, latest: OpenSweep | None) -> list[int]:
         """Returns the epoch and the position from which another plan could shard the data."""
         if latest is None or not latest.is_sharded:
+            # Without any sharded loader, a plan can apply at once: from epoch 0, position 0.
             return [] if self._data.division.sharded_loaders else [0, 0]
         rounds = self._rounds
         rounds_begun = rounds.runner.begun
@@ -285,8 +298,8 @@ class StepCounter:
         steps = H_at(rounds.H, rounds_begun) / 4 + 1.5 * rounds.runner.pacer.late_at(rounds_begun)
         return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
 
-    def _weight_of_update(self, samples: int) -> int:
-        """Returns the weight of this machine's update, given its number of samples.
+    def _weigh_and_set_drift(self, samples: int) -> int:
+        """Returns the weight of this machine's update, and rescales the worker's drift correction.
 
         A slower machine's update is shorter, and also has fewer samples. With non-IID data, both
         would reduce its influence. In that case it is weighted as if it had taken all steps.
@@ -311,7 +324,7 @@ class StepCounter:
         is_slower = self.speed < 1
         is_fastest_of_unequal = not is_slower and len(set(self._ratio)) > 1
         script = metadata.script._replace(
-            lead=2 * max(self._ratio) if is_slower else 0,
+            lead=2 * max(self._ratio) if is_slower else 0,  # How far its step count may be ahead.
             last_step=self.last_trainer_step if is_fastest_of_unequal else 0,
         )
         split = self._split
@@ -320,7 +333,7 @@ class StepCounter:
             update = split.take_update_info()
             unread = self._planning.unread_slot(split.parts_per_step)
         else:
-            update = UpdateInfo(self._weight_of_update(metadata.update.weight))
+            update = UpdateInfo(self._weigh_and_set_drift(metadata.update.weight))
             can_change = self._data.machines > 1 and not self._why_plan_is_fixed()
             unread = tuple(self._unread) if can_change else ()
             seconds = float(f"{self._rounds.runner.pacer.quick_step_seconds:.3g}")

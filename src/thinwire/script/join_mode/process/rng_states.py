@@ -77,6 +77,5 @@ def _store_or_read(name: str, states: States) -> StoreCoroutine[bytes | None]:
 @cache
 def _driver() -> Driver:
     driver = open_driver(timeout=TIMEOUT)
-    driver.offline_after = TIMEOUT
-    driver.has_joined = True
+    driver.mark_joined(offline_after=TIMEOUT)
     return driver

@@ -3,6 +3,7 @@
 A command may run several scripts in turn. Each is a *training*, with a separate folder. A *driver*
 runs store coroutines (generators that yield requests), and retries their requests. A *phase* begins
 whenever an optimizer's rounds restart; see coordination/state/phases.py.
+All machines share the *run's store*. The *rank store* is torch's, for the ranks of one machine.
 """
 
 from __future__ import annotations
@@ -59,12 +60,12 @@ def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
     """
     key = f"thinwire/first-rank/{next(_CALL_COUNTER)}"
     if rank:
-        # The first rank may wait for another machine for longer than the store's timeout.
+        # The first rank may wait for another machine for longer than the rank store's timeout.
         start_time = REAL.monotonic()
         while not default_store().check([f"{key}/{rank}"]):
             REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - start_time) / 50))
         encoded = default_store().get(f"{key}/{rank}")
-        default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
+        default_store().delete_key(f"{key}/{rank}")  # The rank store outlives a restart.
         return json.loads(encoded)
     result = find()
     for other_rank in range(1, size):
@@ -102,7 +103,7 @@ def own_training() -> Training:
 def open_driver(
     folder: str | None = None, follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
 ) -> Driver:
-    """Returns a new driver for a folder of the run's store; by default, this training's folder."""
+    """Returns a new driver for a `Phase.folder`; "" is the run's root, and None this training's."""
     if folder is None:
         folder = Phase(training=own_training().number).folder
     options = command_options()["join"]
@@ -122,8 +123,7 @@ def training_driver() -> Driver:
 @cache
 def _lasting_driver(folder: str, offline_after: float = math.inf) -> Driver:
     driver = open_driver(folder)
-    driver.offline_after = offline_after
-    driver.has_joined = True  # The launcher has tried the store, so a refusal means expired keys.
+    driver.mark_joined(offline_after)  # The launcher got in, so a refusal means expired keys.
     return driver
 
 

@@ -1,7 +1,7 @@
-"""Exchanges a few numbers with the machines that compute the other parts of the current step.
+"""Exchanges notes with the machines that compute the other parts of the current step.
 
-Such a list of numbers is a *note*. Losses travel either "in frames", as metadata of the gradient
-exchange, or "by notes", which costs a separate round trip.
+A *note* is one machine's message: numbers for `rows`, or any bytes for `post`. Losses travel either
+"in frames", as metadata of the gradient exchange, or "by notes", which costs a separate round trip.
 """
 
 from __future__ import annotations
@@ -13,20 +13,25 @@ from typing import Literal
 from thinwire.base.host import Bytes
 
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
+"""Sends a topic and this machine's numbers, and returns each machine's numbers."""
 Collect = Callable[[], Mapping[int, Bytes]]
+"""Waits for the posted notes, and returns them by machine."""
 PostBytes = Callable[[bytes], Collect]
+"""Sends this machine's note, and returns the function that collects all notes."""
 WayOfLosses = Literal["in frames", "by notes"]
 
 
 class OtherParts:
     """Queries the machines that compute the other parts of a step.
 
-    Each query costs a round trip, and blocks until all machines have reached it. Until `follow` is
-    called, and after `close`, queries return nothing.
+    Each query costs a round trip, and blocks until all machines have reached it. The states are:
+
+        closed      before `follow` and after `close`: `is_open` is False, and queries are empty
+        alone       `is_open`, but `group` is empty: no other machine answers
+        connected   `group` is not empty: queries use the callbacks that `follow` has set
 
     Attributes:
-        group: a key that changes whenever the participating machines do; empty if there are no
-            other machines.
+        group: a key that changes whenever the participating machines do.
         is_open: whether the current kind of steps allows queries.
         losses: how the script gets the whole step's loss after a backward pass.
     """
@@ -45,7 +50,7 @@ class OtherParts:
         swap: SwapNotes,
         losses: WayOfLosses = "in frames",
         post_bytes: PostBytes | None = None,
-        call_roll: Callable[[], bool] | None = None,
+        call_roll: Callable[[], bool] | None = None,  # Waits for all; returns True if none left.
     ) -> None:
         """Sets the machines of the next step, and the functions that exchange notes with them."""
         self.group = group
@@ -56,15 +61,12 @@ class OtherParts:
         self._call_roll = call_roll
 
     def has_lost_machine(self) -> bool:
-        """Waits until each machine has come here, too, or has left. Returns whether one has."""
+        """Waits until each machine has called this or has left. Returns whether any has left."""
         return bool(self.group) and self._call_roll is not None and not self._call_roll()
 
     def post(self, note: bytes) -> Collect:
-        """Sends a note of any content. The result waits for those of the machines that send one.
-
-        Call that result before the next note.
-        """
-        return self._post_bytes(note) if self._post_bytes else dict
+        """Sends a note, and returns its `Collect`, which must be called before the next note."""
+        return self._post_bytes(note) if self._post_bytes else _collect_nothing
 
     def close(self) -> None:
         """Disables queries."""
@@ -99,6 +101,10 @@ class OtherParts:
             return {}
         weights = [row[0] for row in rows]
         return {k: weighted_mean([row[n] for row in rows], weights) for n, k in enumerate(keys, 1)}
+
+
+def _collect_nothing() -> Mapping[int, Bytes]:
+    return {}
 
 
 def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:

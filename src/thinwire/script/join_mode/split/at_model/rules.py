@@ -17,7 +17,7 @@ from torch import Tensor
 from thinwire.base.private_apis.deferred import Operator, tensors_among
 
 Operands = dict[str, Any]
-"""The arguments of an operator, by their names."""
+"""An operator's arguments by name. `arguments` are as passed, and `values` add the defaults."""
 NONE, MEAN, SUM = range(3)
 """torch's numbers for the `reduction` of a loss function."""
 
@@ -64,9 +64,9 @@ class Rule(NamedTuple):
 
     Args:
         compute: returns a machine's rows of the results.
-        arguments: those of `compute`, some of them marked as `Rows` or `Sizes`.
+        arguments: the arguments of `compute`, some of them marked as `Rows` or `Sizes`.
         finish: turns the sums that `compute` has returned for all samples into the first result.
-        further: the results that follow that one.
+        further: the operator's results after the first, such as `total_weight` of `nll_loss`.
     """
 
     compute: Callable[..., Any]
@@ -76,7 +76,12 @@ class Rule(NamedTuple):
 
 
 def rule_for(operator: Operator, arguments: Operands, samples: int) -> Rule | None:
-    """Returns an operator's rule, if it has one. It holds if all split operands become `Rows`."""
+    """Returns how to run an operator on one machine's rows; None if it has no rule.
+
+    A rule is valid only if it marks every split operand as `Rows`; outputs.py checks that.
+    `samples` counts the whole batch, over all machines. For `x * w` with shapes (8, 5) and (5,),
+    the rule's arguments are `Rows(x)` and `w`: each machine multiplies its rows by all of `w`.
+    """
     name = operator.name
     values = operator.defaults | arguments
     if operator.is_mutable:
@@ -130,10 +135,11 @@ def _keeps_rows_apart(name: str, values: Operands) -> bool:
         return True
     if name == "permute":
         return bool(values["dims"][0] % ranks[0] == 0)
-    rank = ranks[0] + (name in ("unsqueeze", "select_backward"))
+    rank = ranks[0] + (name in ("unsqueeze", "select_backward"))  # `dim` indexes their result.
     given = [values[key] for key in ("dim", "dims", "dim0", "dim1") if values.get(key) is not None]
     dims = [dim for each in given for dim in (each if isinstance(each, list) else [each])]
-    return name in ALONG_DIMENSIONS and bool(dims) and all(dim % rank for dim in dims)
+    # No `dims` means all dimensions. Both 0 and `-rank` name the first dimension.
+    return name in ALONG_DIMENSIONS and bool(dims) and all(dim % rank != 0 for dim in dims)
 
 
 def _reshape(operator: Operator, arguments: Operands, samples: int) -> Rule | None:
@@ -208,4 +214,5 @@ def _class_loss(operator: Operator, values: Operands, samples: int) -> Rule | No
     weight = weights.sum(dtype=torch.promote_types(scores.dtype, torch.float32))
     finish = partial(_finish, weight if values["reduction"] == MEAN else None, scores.dtype)
     compute = partial(_sums_of_samples, operator.call, labels.numel() // samples)
-    return Rule(compute, arguments | {"reduction": NONE}, finish, (weight.to(scores.dtype),))
+    total_weight = weight.to(scores.dtype)
+    return Rule(compute, arguments | {"reduction": NONE}, finish, further=(total_weight,))
