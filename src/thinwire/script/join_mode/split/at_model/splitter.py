@@ -117,6 +117,7 @@ class ModelSplit(Split):
         # All machines must agree on them, so a new plan, which may have a newcomer, clears them.
         self._irregular: WeakSet[nn.Module] = WeakSet()
         self._end_of_heap = linux.end_of_heap()
+        self._copied_bytes = 0
 
     # The choice.
 
@@ -162,6 +163,7 @@ class ModelSplit(Split):
                 if (shares := self._shares_of(arguments)) is None:
                     return call(*args, **kwargs)
                 if module not in self._irregular:
+                    self._copied_bytes += sum(each.nbytes for each in arguments.cut_tensors)
                     peers = self._peers
                     split = SplitCall(module, call, arguments, layout, shares, peers, self._notes)
                     return self._run(split, module, layout)
@@ -290,15 +292,25 @@ class ModelSplit(Split):
         for call in calls:
             call.forget_gradients()
         self._calls = None
-        # If a script keeps each loss, its nodes settle in the freed copy of each batch's rows.
-        # The next copy then needs new memory, and only a trim returns the rest of the old one.
-        if calls and (end := linux.end_of_heap()) > self._end_of_heap + HEAP_GROWTH:
-            self._end_of_heap = end
-            host.trim()
+        self._trim_heap()
         traffic = self._notes.step_ends()
         if traffic.has_other_calls:
             self._irregular.clear()
         return self.costs.step_ends(traffic, was_split=bool(calls))
+
+    def _trim_heap(self) -> None:
+        """Returns the memory that the copies of the batches' rows may have left unused.
+
+        If a script keeps each loss, its nodes settle in the freed copy, and the next copy needs new
+        memory. After a trim, the next step faults in all its pages again. So a heap that has grown
+        for another reason, such as a model's large outputs, is left alone.
+        """
+        if self._copied_bytes < HEAP_GROWTH:
+            return
+        self._copied_bytes = 0
+        if (end := linux.end_of_heap()) > self._end_of_heap + HEAP_GROWTH:
+            self._end_of_heap = end
+            host.trim()
 
 
 def _fraction_of(machine: int, plan: Plan, cut: Cut) -> float:
