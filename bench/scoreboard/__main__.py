@@ -20,9 +20,9 @@ from pathlib import Path
 
 import torch
 
-from bench import gpu_rows, pages, stored
+from bench import pages, stored
 from bench.netlab.jobs import compile_kernels
-from bench.scoreboard import page
+from bench.scoreboard import gpu_rows, page
 from bench.scoreboard.host import on_quiet_host
 from bench.scoreboard.jobs import JOBS, GpuJob, RealJob
 from bench.scoreboard.measure import measure
