@@ -269,6 +269,8 @@ class SplitCall:
 
         if self not in repeats:
             outputs = flatten_result(self._call_again(rows, rows_of, machine))[0]
+            if not torch.is_grad_enabled():
+                outputs = [t.detach() if torch.is_tensor(t) else t for t in outputs]
             repeats[self] = [with_rows_outermost(t) if torch.is_tensor(t) else t for t in outputs]
         return repeats[self]
 
@@ -278,6 +280,7 @@ class SplitCall:
         """Makes the call with a machine's random numbers, and leaves the module unchanged."""
         with ExitStack() as stack:
             stack.enter_context(self._dispatch_keys())  # An operator may be waiting for the rows.
+            stack.enter_context(torch.enable_grad())  # The model may add hooks, or differentiate.
             stack.enter_context(self._peers.inside_call())
             stack.enter_context(self._own_generators(machine))
             # No `WriteLog` would see a normalization layer update its statistics.
