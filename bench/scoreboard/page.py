@@ -30,8 +30,8 @@ ABOUT = """\
 `make scoreboard` measures this page with default settings, and marks each figure that has fallen.
 A machine is a network namespace on one Linux host. **No GPU has run any of it.** The host's speed
 varies from minute to minute, by up to twofold. So a single run of a real job ranks only methods
-that are far apart. The stored runs split their batches in the loader, as
-`--batch split` does, and have not been repeated with the split at the model."""
+that are far apart. The scale models of ResNet-50, Whisper and BERT at 1 Gbit/s split at the model.
+The other stored runs split their batches in the loader, as `--batch split` does."""
 REAL = """\
 Each machine has one CPU thread. Times run from the start of the first step until the last machine
 has saved its model, so they include the machines' meeting and thinwire's checks. Traffic is the

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
@@ -134,6 +135,7 @@ def test_an_import_runs_the_packages_on_its_way_but_not_those_around_the_importe
 
 NOT_IN_JOIN_MODE = ("thinwire.hub", "thinwire.elastic", "thinwire.snapshots", "thinwire.cli.hub")
 LOG_IMPORTS = """
+import re
 import sys
 
 class LogImports:
@@ -236,3 +238,18 @@ def test_the_synchronous_core_has_no_global_state_and_reads_no_options() -> None
         assert not any(isinstance(v, ast.List | ast.Dict | ast.Set) for v in values), module
         assert not any(isinstance(node, ast.Global) for node in nodes_of(tree)), module
         assert "thinwire.base.command" not in imported_by(module, tree), module
+
+
+def test_the_benchmarks_import_only_modules_and_names_that_exist() -> None:
+    """Most benchmarks take too long for CI, which then never imports them."""
+    root = SRC.parent
+    missing = []
+    for path in (root / "bench").rglob("*.py"):
+        for node in ast.walk(tree_of(path)):
+            if not (isinstance(node, ast.ImportFrom) and node.module.split(".")[0] == "bench"):
+                continue
+            place = root.joinpath(*node.module.split("."))
+            file = place / "__init__.py" if place.is_dir() else place.with_suffix(".py")
+            known = {*re.findall(r"\w+", file.read_text()), *(p.stem for p in place.glob("*"))}
+            missing += [(path.name, each.name) for each in node.names if each.name not in known]
+    assert missing == []

@@ -118,6 +118,23 @@ def test_missing_rows_are_computed_in_the_precision_of_their_call():
     assert torch.equal(found + 0, expected)
 
 
+class WithHook(nn.Linear):
+    def forward(self, x):
+        out = super().forward(x)
+        out.register_hook(lambda gradient: gradient)
+        return out
+
+
+def test_missing_rows_are_computed_with_gradients_enabled_and_keep_no_graph():
+    module = WithHook(5, 3)
+    layouts = {WithHook: check_call(module, module, Arguments((X,), {}))}
+    found = new_machine(0, Link(is_up=False), layouts).call(module, X)
+    with torch.no_grad():
+        values = found + 0
+        assert not values.provider.read().requires_grad
+    torch.testing.assert_close(plain(values), module(X))
+
+
 @pytest.mark.parametrize("first", [torch.float32, torch.bfloat16])
 def test_machines_of_other_precisions_get_the_same_outputs(first):
     module = new_models()[0]
