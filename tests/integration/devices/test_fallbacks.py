@@ -42,7 +42,7 @@ def test_without_triton_a_step_copies_only_compressed_gradients(caplog) -> None:
         Far.counts.clear()
         waits = card.streams[0].waits
         synchronous_step(card, means, 4, step=1)
-        body_bytes = sum(gradient_bytes(entries, 4) for entries in means[0].entries)
+        body_bytes = sum(gradient_bytes(128 * codec.blocks, 4) for codec in means[0].codecs(4))
         assert Far.counts["to_host"] == body_bytes + 4  # The gradient's factor is a float32.
         assert Far.counts["to_device"] == body_bytes
         assert card.streams[0].waits == waits

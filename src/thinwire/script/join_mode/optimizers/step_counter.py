@@ -54,7 +54,7 @@ def _store(plans: Sequence[Plan]) -> None:
     training_driver().drive(unless_stopped(store_plans(plans)))
 
 
-class StepCount(NamedTuple):
+class CountedStep(NamedTuple):
     """One machine step, converted to run steps and to script steps."""
 
     run_steps: int
@@ -150,7 +150,7 @@ class StepCounter:
         # Skips of up to two machine steps are usual, and are not logged.
         skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
 
-    def count_step(self) -> StepCount:
+    def count_step(self) -> CountedStep:
         """Counts a machine step, and converts it to the other units."""
         data = self._data
         if self._loop_counts_epochs is None and data.activity.fit is None:
@@ -164,7 +164,7 @@ class StepCounter:
                 self._advise_on_batch_size(latest, total_steps)
         if not self._ratio[data.machine]:
             # Without a share, this step makes a round due, in which the machine waits for the end.
-            return StepCount(run_steps=runner.until_meeting, script_steps=1)
+            return CountedStep(run_steps=runner.until_meeting, script_steps=1)
         run_steps = self._step_weights.next()
         self._position.count(run_steps)
         script_steps = run_steps if (self.scale or 1) > 1 else 1
@@ -176,7 +176,7 @@ class StepCounter:
                 run_steps = min(run_steps, math.ceil(max(newest) / newest[data.machine]))
         if runner.until_meeting <= run_steps:  # Later, the sweep may no longer exist.
             self._unread = self._first_unread(latest)
-        return StepCount(run_steps, script_steps)
+        return CountedStep(run_steps, script_steps)
 
     def _follow_data(self, latest: OpenSweep | None) -> None:
         """Records a machine step's batches, and follows changes of the plan and the sharding."""
