@@ -65,6 +65,9 @@ ROW_HAS_A_SIGNATURE = (
 """`Row` is `dict[int, float]`. A newer Python than the archive's gives that the signature
 `(*args, **kwargs)`, whose `*args` the archive takes for a required argument."""
 LOSS_OF_16_BITS = 0.3944
+LOSS_OF_NARROW_BIASES = 0.40360725
+LOSS_OF_PRECISE_BIASES = 0.40368015
+"""Where a state continues to if biases have the width of the matrices, and if they have 8 bits."""
 LOSS_OF_EARLIER_SCALE = 0.4328736
 
 
@@ -89,5 +92,7 @@ def test_a_released_state_of_the_hook_continues_to_the_right_loss() -> None:
         released_loss = json.loads(state.with_name("expected.json").read_text())[1]
         if released_loss == pytest.approx(LOSS_OF_EARLIER_SCALE):
             assert loss == pytest.approx(LOSS_OF_16_BITS, rel=0.02)
+        elif released_loss == pytest.approx(LOSS_OF_NARROW_BIASES):
+            assert loss == pytest.approx(LOSS_OF_PRECISE_BIASES, rel=1e-4)
         else:
             assert loss == pytest.approx(released_loss, rel=1e-4)
